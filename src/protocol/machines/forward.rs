@@ -185,6 +185,12 @@ impl Forward {
         self.attempts
     }
 
+    /// Why an earlier attempt of a write got no answer, if one did. The write may then have been applied (FWD-2).
+    #[doc(hidden)]
+    pub fn write_in_doubt(&self) -> Option<UnknownCause> {
+        self.doubt.filter(|_| self.op.is_write())
+    }
+
     /// Whether the terminal outcome has been given.
     pub fn is_finished(&self) -> bool {
         self.phase == Phase::Finished

@@ -9,7 +9,7 @@ use felix_uring_protocol::machines::client_code::of_refused_batch;
 use felix_uring_protocol::machines::client_session::{OwedId, RefusedFrame};
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::forward::ForwardOp;
-use felix_uring_protocol::machines::outcome::{Appended, Outcome, Target};
+use felix_uring_protocol::machines::outcome::{Appended, Target};
 use felix_uring_protocol::wire::client::messages::RefusedReason;
 use felix_uring_protocol::wire::client::{ErrorCode, Refusal, RetryClass, ShardOwner};
 
@@ -17,7 +17,7 @@ use super::requests::forwarded;
 use super::stream::{client_code, Stream};
 use super::Clients;
 use crate::event_loop::context::{ClientBatch, Context, Failure, StreamReply};
-use crate::event_loop::forwarding::Stored;
+use crate::event_loop::forwarding::{ForwardEnd, Stored};
 use crate::event_loop::host::{Host, Network};
 use crate::event_loop::internal_fault::internal_fault;
 use crate::metrics::{AckOutcome, ClientCode, CoreMetrics, UnackedDrop};
@@ -145,9 +145,9 @@ impl Clients {
         &mut self,
         cx: &mut Context<impl Host>,
         batch: ClientBatch,
-        outcome: Outcome<PeerReply>,
+        end: ForwardEnd,
     ) {
-        let result = forwarded(ForwardOp::Publish, outcome, |reply, owner| match reply {
+        let result = forwarded(ForwardOp::Publish, end, |reply, owner| match reply {
             PeerReply::Appended(at) => Some((at.first_written(), Some(owner))),
             _ => None,
         });

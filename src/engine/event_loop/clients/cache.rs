@@ -13,8 +13,7 @@ use felix_uring_protocol::machines::cache::{CacheReply, CacheRequest, Operation}
 use felix_uring_protocol::machines::client_code::invalid;
 use felix_uring_protocol::machines::client_session::Requested;
 use felix_uring_protocol::machines::convert::PeerReply;
-use felix_uring_protocol::machines::forward::ForwardOp;
-use felix_uring_protocol::machines::outcome::{Outcome, PeerCode, Refused, Target};
+use felix_uring_protocol::machines::outcome::Target;
 use felix_uring_protocol::wire::client::messages::{
     CacheConditionResult, CacheOk, CacheValue, CounterValue, PlainOk,
 };
@@ -27,7 +26,7 @@ use super::requests::{forwarded, found, shard_at};
 use super::stream::Stream;
 use super::{Clients, Router};
 use crate::event_loop::context::{ClientCache, Context, Failure, Room, Waiter, Work};
-use crate::event_loop::forwarding::ForwardWork;
+use crate::event_loop::forwarding::{ForwardEnd, ForwardFailure, ForwardWork};
 use crate::event_loop::host::Host;
 
 const TTL_OF_ZERO: &str = "ttl_ms 0 would expire at once; leave it out for no expiry";
@@ -147,26 +146,16 @@ impl Clients {
         &mut self,
         cx: &mut Context<impl Host>,
         request: ClientCache,
-        outcome: Outcome<PeerReply>,
+        end: ForwardEnd,
     ) {
-        if let Outcome::Refused(Refused::Peer(error)) = &outcome {
-            if let Some(failure) = Failure::of_room_detail(&error.detail) {
-                return self.handle_cache_reply(cx, request, Err(failure));
-            }
+        if let Err(ForwardFailure::Declined(failure)) = end {
+            return self.handle_cache_reply(cx, request, Err(failure));
         }
-        let result = match outcome {
-            // The delta was well formed: what is left is its sum.
-            Outcome::Refused(Refused::Peer(error))
-                if error.code == PeerCode::Malformed && request.op == ForwardOp::CounterAdd =>
-            {
-                Err(Failure::Overflow.to_client(true))
-            }
-            outcome => forwarded(request.op, outcome, |reply, _| match reply {
-                PeerReply::Versioned(it) => Some(CacheReply::Versioned(it)),
-                PeerReply::Cached(value) => CacheReply::of_wire(request.op, value),
-                _ => None,
-            }),
-        };
+        let result = forwarded(request.op, end, |reply, _| match reply {
+            PeerReply::Versioned(it) => Some(CacheReply::Versioned(it)),
+            PeerReply::Cached(value) => CacheReply::of_wire(request.op, value),
+            _ => None,
+        });
         self.settle_cache(cx, request, result);
     }
 

@@ -34,14 +34,12 @@ use felix_uring_protocol::catalog::{NameMap, NameSet};
 use felix_uring_protocol::machines::client_session::{
     CacheRoutes, ConnectionClose, ConnectionSession, WatchResumes,
 };
-use felix_uring_protocol::machines::convert::PeerReply;
-use felix_uring_protocol::machines::outcome::Outcome;
 use felix_uring_protocol::machines::quota::Direction;
 use felix_uring_protocol::machines::scheduler::Activity;
 use felix_uring_protocol::wire::client::messages::GroupRecords;
 
 use super::context::{Admission, Context, Timer, Waiter};
-use super::forwarding::{ForwardWork, Forwards};
+use super::forwarding::{ForwardEnd, ForwardWork, Forwards};
 use super::host::{Host, Network};
 use super::links::Links;
 use super::replication::Leader;
@@ -174,11 +172,11 @@ impl Clients {
         &mut self,
         cx: &mut Context<impl Host>,
         work: ForwardWork,
-        outcome: Outcome<PeerReply>,
+        end: ForwardEnd,
     ) {
         match work {
-            ForwardWork::Publish(_, publish) => self.publish_forwarded(cx, publish, outcome),
-            ForwardWork::Cache(_, request) => self.cache_forwarded(cx, *request, outcome),
+            ForwardWork::Publish(_, publish) => self.publish_forwarded(cx, publish, end),
+            ForwardWork::Cache(_, request) => self.cache_forwarded(cx, *request, end),
         }
     }
 

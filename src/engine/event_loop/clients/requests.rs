@@ -5,13 +5,11 @@ use std::sync::Arc;
 
 use felix_uring_protocol::catalog::{Consistency, RouteTable, ShardRoute, StreamRoute};
 use felix_uring_protocol::ids::Offset;
-use felix_uring_protocol::machines::client_code::{
-    invalid, of_indeterminate, of_refused, of_route_refusal,
-};
+use felix_uring_protocol::machines::client_code::{invalid, of_indeterminate, of_route_refusal};
 use felix_uring_protocol::machines::client_session::{Requested, Width};
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::forward::ForwardOp;
-use felix_uring_protocol::machines::outcome::{IndeterminateCause, Outcome, Target, UnknownCause};
+use felix_uring_protocol::machines::outcome::{IndeterminateCause, Target, UnknownCause};
 use felix_uring_protocol::machines::ownership::{route_local, Load, LocalRoute, RouteRefusal};
 use felix_uring_protocol::wire::client::later::{ClockReading, DurableShardsView, LaterRequest};
 use felix_uring_protocol::wire::client::messages::{
@@ -25,7 +23,7 @@ use super::auth::Identity;
 use super::stream::Stream;
 use super::Router;
 use crate::event_loop::context::{self, Waiter, Work};
-use crate::event_loop::forwarding::{ForwardBody, ForwardWork};
+use crate::event_loop::forwarding::{Done, ForwardBody, ForwardEnd, ForwardWork};
 use crate::event_loop::host::Host;
 use crate::event_loop::internal_fault::internal_fault;
 
@@ -255,17 +253,12 @@ pub(super) fn shard_at(route: &StreamRoute, shard: u32) -> Result<&ShardRoute, R
 /// A forward's outcome as its client is told. A reply that `read` rejects proves nothing.
 pub(super) fn forwarded<R>(
     op: ForwardOp,
-    outcome: Outcome<PeerReply>,
+    end: ForwardEnd,
     read: impl FnOnce(PeerReply, Target) -> Option<R>,
 ) -> Result<R, Refusal> {
+    let Done { reply, owner } = end.map_err(|failure| failure.to_client(op))?;
     let nonsense = IndeterminateCause::Unknown(UnknownCause::ProtocolViolation);
-    match outcome {
-        Outcome::Done { reply, owner } => {
-            read(reply, owner).ok_or_else(|| of_indeterminate(op, nonsense))
-        }
-        Outcome::Refused(refused) => Err(of_refused(&refused)),
-        Outcome::Indeterminate(cause) => Err(of_indeterminate(op, cause)),
-    }
+    read(reply, owner).ok_or_else(|| of_indeterminate(op, nonsense))
 }
 
 pub(super) fn owner_of(routes: &RouteTable, shard: &ShardRoute) -> ShardOwner {

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_protocol::machines::admission::{Path, EXPIRY_PERIOD};
-use felix_uring_protocol::machines::outcome::{NotSentCause, Outcome, Refused, Target};
+use felix_uring_protocol::machines::outcome::Target;
 use felix_uring_protocol::machines::MonoTime;
 
-use super::{current_owner, ForwardBody, ForwardWork, Forwards};
+use super::{counts, current_owner, ForwardBody, ForwardFailure, ForwardWork, Forwards};
 use crate::event_loop::context::{Context, Timer};
 use crate::event_loop::host::Host;
 use crate::event_loop::links::Links;
@@ -73,7 +73,7 @@ impl Forwards {
         }
         let cap = cx.cap(cx.settings.link_limits.in_flight_bytes as usize);
         if self.admission.is_full(shard, cap, cx.mono) {
-            return self.shed(cx, forward);
+            return self.shed(cx, forward, ForwardFailure::QueueFull);
         }
         let since = forward.since;
         self.admission
@@ -117,7 +117,7 @@ impl Forwards {
 
     pub(crate) fn expire_waiting(&mut self, cx: &mut Context<impl Host>) {
         for forward in self.admission.take_overdue(max_wait(cx), cx.mono) {
-            self.shed(cx, forward);
+            self.shed(cx, forward, ForwardFailure::Overdue);
         }
         if self.alarm.take_due(cx.mono) {
             self.arm_expiry(cx);
@@ -130,11 +130,10 @@ impl Forwards {
             .arm(&mut self.alarm, due, || Timer::WaitingForwards);
     }
 
-    fn shed(&mut self, cx: &Context<impl Host>, forward: Unsent) {
-        cx.metrics.forwards_shed.add(forward.body.requests());
+    fn shed(&mut self, cx: &Context<impl Host>, forward: Unsent, failure: ForwardFailure) {
+        let end = Err(failure);
+        counts::count_end(&cx.metrics, &forward.body, &end);
         cx.metrics.forwards_in_flight.sub(forward.body.requests());
-        let refusal = Refused::NotSent(NotSentCause::InFlightFull);
-        self.finished
-            .push_back((forward.body.work, Outcome::Refused(refusal)));
+        self.finished.push_back((forward.body.work, end));
     }
 }

@@ -2,10 +2,10 @@
 
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::outcome::{
-    IndeterminateCause, NotSentCause, Outcome, PeerCode, Refused, SendResult, UnknownCause,
+    IndeterminateCause, NotSentCause, PeerCode, Refused, SendResult, UnknownCause,
 };
 
-use super::{ForwardBody, Pending};
+use super::{ForwardBody, ForwardEnd, ForwardFailure, Pending};
 use crate::event_loop::context::{peer_code, Context, Failure};
 use crate::event_loop::host::Host;
 use crate::metrics::{self, CoreMetrics};
@@ -32,28 +32,28 @@ pub(super) fn count_attempt(
     }
 }
 
-pub(super) fn count_outcome(
-    metrics: &CoreMetrics,
-    body: &ForwardBody,
-    outcome: &Outcome<PeerReply>,
-) {
+pub(super) fn count_end(metrics: &CoreMetrics, body: &ForwardBody, end: &ForwardEnd) {
     let requests = body.requests();
+    let Err(failure) = end else {
+        return metrics.forwards_acked.add(requests);
+    };
     let refused = &metrics.forwards_refused;
-    match outcome {
-        Outcome::Done { .. } => metrics.forwards_acked.add(requests),
+    match failure {
         // The request is sent again with more room for its answer.
-        Outcome::Refused(Refused::Peer(error))
-            if Failure::of_room_detail(&error.detail).is_some() => {}
-        Outcome::Refused(Refused::Peer(error)) => refused.add(peer_code(error.code), requests),
-        Outcome::Refused(Refused::RedirectLoop(_) | Refused::RedirectsExhausted(_)) => {
+        ForwardFailure::Declined(Failure::NeedsRoom(_)) => {}
+        ForwardFailure::Declined(failure) => refused.add(peer_code(failure.to_peer().0), requests),
+        ForwardFailure::Refused(Refused::Peer(error)) => {
+            refused.add(peer_code(error.code), requests)
+        }
+        ForwardFailure::Refused(Refused::RedirectLoop(_) | Refused::RedirectsExhausted(_)) => {
             refused.add(metrics::PeerCode::NotLeader, requests)
         }
         // Its attempts were counted as shed or unreachable.
-        Outcome::Refused(Refused::NotSent(_)) => {}
-        Outcome::Indeterminate(cause) => {
-            let label = unknown_label(*cause);
-            metrics.forwards_unknown.add(label, requests);
-        }
+        ForwardFailure::Refused(Refused::NotSent(_)) => {}
+        ForwardFailure::QueueFull | ForwardFailure::Overdue => metrics.forwards_shed.add(requests),
+        ForwardFailure::Indeterminate(cause) => metrics
+            .forwards_unknown
+            .add(unknown_label(*cause), requests),
     }
 }
 

@@ -9,6 +9,7 @@
 mod admission;
 mod body;
 mod counts;
+mod end;
 mod order;
 mod pending;
 mod stored;
@@ -24,7 +25,7 @@ use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::forward::Step;
 use felix_uring_protocol::machines::forward_order::Turn;
 use felix_uring_protocol::machines::outcome::{
-    ForwardKind, Outcome, PeerCode, PeerError, SendResult, Target, UnknownCause,
+    ForwardKind, IndeterminateCause, PeerCode, PeerError, Refused, SendResult, Target, UnknownCause,
 };
 use felix_uring_protocol::machines::peer::Placed;
 
@@ -38,6 +39,7 @@ use order::{ForwardOrders, OrderKey};
 use pending::Pending;
 
 pub(super) use body::{ForwardBody, ForwardWork, Sender};
+pub(super) use end::{Done, ForwardEnd, ForwardFailure};
 pub(super) use stored::Stored;
 
 /// Whether the owner has carried out a forward that has ended.
@@ -53,7 +55,7 @@ pub(super) struct Forwards {
     alarm: Alarm,
     pending: Slots<Pending>,
     orders: ForwardOrders,
-    finished: VecDeque<(ForwardWork, Outcome<PeerReply>)>,
+    finished: VecDeque<(ForwardWork, ForwardEnd)>,
     stored: stored::Buffers,
     /// Rounds of housekeeping until the shards that were opening at the last catalog count as open.
     opening_rounds: u8,
@@ -193,7 +195,7 @@ impl Forwards {
     }
 
     #[inline]
-    pub(super) fn poll_outcome(&mut self) -> Option<(ForwardWork, Outcome<PeerReply>)> {
+    pub(super) fn poll_outcome(&mut self) -> Option<(ForwardWork, ForwardEnd)> {
         self.finished.pop_front()
     }
 
@@ -207,7 +209,7 @@ impl Forwards {
         match (step, self.pending.get_mut(id)) {
             (Step::Nothing, _) | (_, None) => {}
             (Step::WaitUntil(at), _) => cx.timers.push(at, Timer::Forward { token: id }),
-            (Step::Finish(outcome), _) => self.finish(cx, id, outcome),
+            (Step::Finish(outcome), _) => self.finish(cx, id, end::of_outcome(outcome)),
             (Step::Send { target, kind }, Some(pending)) => {
                 let turn = match pending.chain {
                     Some(chain) => self.orders.on_retry(chain, id, &target.node),
@@ -235,6 +237,7 @@ impl Forwards {
         }
         match turn {
             Turn::Send if pending.target.node == cx.me => pending.send_here(cx, id),
+            Turn::Send if pending.is_overdue(cx) => self.give_up(cx, id, ForwardFailure::Overdue),
             Turn::Send => match pending.send(cx, links, &mut self.orders, id, kind) {
                 Ok((link, Some(placed))) => self.write(cx, links, id, link, placed),
                 Ok((_, None)) => {}
@@ -332,13 +335,16 @@ impl Forwards {
             Err(Failure::LeadershipLost) => SendResult::Unknown(UnknownCause::Disconnect),
             // The route is looked up again.
             Err(Failure::Moved) => SendResult::Error(PeerError::bare(PeerCode::StaleRoute)),
-            Err(failure) => SendResult::Error(PeerError {
-                detail: match failure {
-                    Failure::NeedsRoom(bytes) => Failure::room_detail(bytes).into(),
-                    _ => failure.to_peer().1.into(),
-                },
-                ..PeerError::bare(failure.to_peer().0)
-            }),
+            Err(failure @ (Failure::NeedsRoom(_) | Failure::Overflow)) => {
+                return self.give_up(cx, id, ForwardFailure::Declined(failure))
+            }
+            Err(failure) => {
+                let (code, detail) = failure.to_peer();
+                SendResult::Error(PeerError {
+                    detail: detail.into(),
+                    ..PeerError::bare(code)
+                })
+            }
         };
         self.handle_result(cx, links, id, ForwardKind::Authorized, result);
     }
@@ -349,7 +355,7 @@ impl Forwards {
         links: &mut Links,
         id: u64,
         sent_as: ForwardKind,
-        mut result: SendResult<PeerReply>,
+        result: SendResult<PeerReply>,
     ) {
         let Some(pending) = self.pending.get_mut(id) else {
             return;
@@ -357,45 +363,74 @@ impl Forwards {
         if let Some(place) = pending.place.take() {
             links.release_place(place);
         }
-        if let SendResult::Error(error) = &mut result {
-            // The owner refuses an answer that needs more room as overload, which the machine would retry. The
-            // client's side has to reserve that room first, so the refusal gets a code that ends the forward.
-            if Failure::of_room_detail(&error.detail).is_some() {
-                error.code = PeerCode::Malformed;
+        if let SendResult::Error(error) = &result {
+            if let Some(failure) = end::declined_by(pending.body.op(), error) {
+                return self.give_up(cx, id, ForwardFailure::Declined(failure));
             }
-        }
-        let is_unsupported =
-            matches!(&result, SendResult::Error(it) if it.code == PeerCode::UnsupportedKind);
-        if is_unsupported && pending.body.drop_version() {
-            self.unversioned.insert(pending.target.node.clone());
-            return self.attempt(cx, links, id, ForwardKind::Authorized, Turn::Send);
+            if error.code == PeerCode::UnsupportedKind && pending.body.is_versioned() {
+                return self.handle_unversioned_owner(cx, links, id, error.clone());
+            }
         }
         let may_be_applied = matches!(result, SendResult::Ok(_) | SendResult::Unknown(_));
         if let Some(chain) = pending.chain.filter(|_| !may_be_applied) {
             self.orders.on_refused(chain, id);
         }
         counts::count_attempt(cx, pending, &result);
-        let step = match result {
-            SendResult::Ok(reply) => Step::Finish(Outcome::Done {
-                reply,
-                owner: pending.target.clone(),
-            }),
-            failure => pending.machine(cx).on_result(cx.mono, sent_as, failure),
-        };
-        self.step(cx, links, id, step);
+        match result {
+            SendResult::Ok(reply) => {
+                let owner = pending.target.clone();
+                self.finish(cx, id, Ok(Done { reply, owner }));
+            }
+            failure => {
+                let step = pending.machine(cx).on_result(cx.mono, sent_as, failure);
+                self.step(cx, links, id, step);
+            }
+        }
     }
 
-    fn finish(&mut self, cx: &Context<impl Host>, id: u64, outcome: Outcome<PeerReply>) {
-        let applied = match outcome {
-            Outcome::Done { .. } => Applied::Yes,
-            Outcome::Refused(_) => Applied::No,
-            Outcome::Indeterminate(_) => Applied::Maybe,
+    /// The owner does not know kind 34. A get does without the version; a conditional write has no older form.
+    fn handle_unversioned_owner(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        links: &mut Links,
+        id: u64,
+        error: PeerError,
+    ) {
+        let Some(pending) = self.pending.get_mut(id) else {
+            return;
+        };
+        if pending.body.drop_version() {
+            self.unversioned.insert(pending.target.node.clone());
+            self.attempt(cx, links, id, ForwardKind::Authorized, Turn::Send);
+        } else {
+            self.give_up(cx, id, ForwardFailure::Refused(Refused::Peer(error)));
+        }
+    }
+
+    /// Ends a forward without asking the retry rules. If an earlier attempt may have been applied, that is its end.
+    fn give_up(&mut self, cx: &Context<impl Host>, id: u64, failure: ForwardFailure) {
+        let machine = self
+            .pending
+            .get(id)
+            .and_then(|pending| pending.machine.as_ref());
+        let failure = match machine.and_then(|machine| machine.write_in_doubt()) {
+            Some(cause) => ForwardFailure::Indeterminate(IndeterminateCause::Unknown(cause)),
+            None => failure,
+        };
+        self.finish(cx, id, Err(failure));
+    }
+
+    fn finish(&mut self, cx: &Context<impl Host>, id: u64, end: ForwardEnd) {
+        let applied = match end {
+            Ok(_) => Applied::Yes,
+            Err(ForwardFailure::Indeterminate(_)) => Applied::Maybe,
+            Err(_) => Applied::No,
         };
         let Some(pending) = self.remove(cx, id, applied) else {
             return;
         };
-        counts::count_outcome(&cx.metrics, &pending.body, &outcome);
-        self.finished.push_back((pending.body.work, outcome));
+        counts::count_end(&cx.metrics, &pending.body, &end);
+        self.finished.push_back((pending.body.work, end));
     }
 
     /// Takes a forward that has ended out of its window and its chain.

@@ -52,6 +52,11 @@ impl Pending {
         })
     }
 
+    /// Whether a redirect, or a wait for its chain, has left too little time for an answer to reach the client.
+    pub(super) fn is_overdue(&self, cx: &Context<impl Host>) -> bool {
+        self.since < cx.mono && cx.mono >= self.since + cx.settings.max_client_wait()
+    }
+
     /// Gives the attempt to its link. If that has placed it already, the caller must write it.
     #[inline]
     pub(super) fn send(
@@ -66,10 +71,6 @@ impl Pending {
         let link = link.ok_or(NotSentCause::UnknownPeer)?;
         if links.is_silent(link) {
             return Err(NotSentCause::Unreachable);
-        }
-        // After a redirect, or a wait for those of its chain, the answer might not reach the client in time.
-        if self.since < cx.mono && cx.mono >= self.since + cx.settings.max_client_wait() {
-            return Err(NotSentCause::InFlightFull);
         }
         let bytes = self.body.frame_bytes().ok_or(NotSentCause::Unencodable)?;
         let place = links.take_place(cx, link, cx.tenant(&self.body.shard_id.tenant), bytes);
@@ -90,14 +91,13 @@ impl Pending {
             orders.note_slot(chain, slot);
         }
         let request = peer::Request {
-            token: Requester::Forward(id),
-            family: family_of_op(self.body.op()),
-            // A refusal of kind 34 must not make the link take its peer for one from before credentials.
-            kind: if self.body.is_versioned() {
-                ForwardKind::Legacy
+            token: if self.body.is_versioned() {
+                Requester::VersionedForward(id)
             } else {
-                kind
+                Requester::Forward(id)
             },
+            family: family_of_op(self.body.op()),
+            kind,
             bytes,
             pin,
         };

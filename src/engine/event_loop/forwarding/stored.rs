@@ -5,12 +5,10 @@
 use std::vec::Drain;
 
 use felix_uring_protocol::ids::Offset;
-use felix_uring_protocol::machines::outcome::{
-    Appended, IndeterminateCause, Outcome, Target, UnknownCause,
-};
+use felix_uring_protocol::machines::outcome::{Appended, IndeterminateCause, Target, UnknownCause};
 use felix_uring_protocol::machines::prefetch;
 
-use super::{Applied, ForwardWork, Forwards};
+use super::{Applied, ForwardFailure, ForwardWork, Forwards};
 use crate::event_loop::context::{ClientBatch, Context};
 use crate::event_loop::host::Host;
 use crate::event_loop::internal_fault::internal_fault;
@@ -107,7 +105,7 @@ impl Forwards {
                 internal_fault(&cx.metrics, "a cache operation was answered like a publish");
                 let cause = IndeterminateCause::Unknown(UnknownCause::ProtocolViolation);
                 self.finished
-                    .push_back((work, Outcome::Indeterminate(cause)));
+                    .push_back((work, Err(ForwardFailure::Indeterminate(cause))));
             }
         }
     }

@@ -62,7 +62,8 @@ impl Link {
         }
         Self {
             machine: PeerLink::new(node.clone(), limits, cx.host.random_u64())
-                .with_markers(Requester::Marker),
+                .with_markers(Requester::Marker)
+                .with_extensions(Requester::is_extension),
             addr,
             addressed_by: None,
             errors: LinkErrors::default(),

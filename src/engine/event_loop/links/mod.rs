@@ -45,6 +45,8 @@ const DRAINING_RETRY: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Requester {
     Forward(u64),
+    /// A cache operation that travels as kind 34.
+    VersionedForward(u64),
     Leader(u64),
     Survey,
     Usage,
@@ -62,6 +64,14 @@ impl Requester {
             Self::Forward(token) => Some(token),
             _ => None,
         }
+    }
+
+    /// Whether it is a forward in a kind above 24.
+    fn is_extension(self) -> bool {
+        matches!(
+            self,
+            Self::VersionedForward(_) | Self::MultiPublishProbe(..)
+        )
     }
 }
 
@@ -288,7 +298,7 @@ impl Links {
                 }) => {
                     let survey = |known| Extension::Survey { correlation, known }.parts().ok();
                     let frame = match token {
-                        Requester::Forward(token) => {
+                        Requester::Forward(token) | Requester::VersionedForward(token) => {
                             let placed = Placed::new(stream, correlation, kind);
                             return Some((token, ForwardEvent::Transmit(id, placed)));
                         }
@@ -319,7 +329,7 @@ impl Links {
                     sent_as,
                     result,
                 }) => match token {
-                    Requester::Forward(token) => {
+                    Requester::Forward(token) | Requester::VersionedForward(token) => {
                         return Some((token, ForwardEvent::Done(sent_as, result)))
                     }
                     Requester::Leader(token) => leader.handle_response(cx, token, result),

@@ -197,8 +197,7 @@ impl Links {
         let probe = Request {
             token: Requester::MultiPublishProbe(conn.epoch, sharing),
             family: Family::Publish,
-            // Its refusal must not make the link take its peer for one from before credentials.
-            kind: ForwardKind::Legacy,
+            kind: ForwardKind::Authorized,
             bytes: PROBE_BYTES,
             pin: Some(slot),
         };

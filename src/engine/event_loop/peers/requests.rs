@@ -337,7 +337,7 @@ impl<H: Host> PeerStream<'_, H> {
                     .frames_refused
                     .inc(FrameFault::PeerUnknownKind);
                 let detail = "records of this kind cannot be stored here";
-                return self.refuse(Kind::Hello, id, (PeerCode::UnsupportedKind, detail));
+                return self.refuse_any_kind(id, (PeerCode::UnsupportedKind, detail));
             }
             Ok(extension) => match RequestFrame::of_extension(extension) {
                 Some(frame) => {

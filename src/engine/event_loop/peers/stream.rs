@@ -9,7 +9,7 @@ use felix_uring_protocol::machines::handshake::{Incoming, ListenerAction, Stream
 use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::wire::internal::{
     correlation_of, encode, refusal, CredentialTable, FatalReason, Frame, FrameReader, Hello,
-    Inbound, Kind, Message, MultiPublish, Text,
+    Inbound, Kind, Message, MultiPublish, Refusal, Text,
 };
 
 use super::batches::SharedFrame;
@@ -160,7 +160,7 @@ impl<H: Host> PeerStream<'_, H> {
                     PeerCode::UnsupportedKind => FrameFault::PeerUnknownKind,
                     _ => FrameFault::PeerBody,
                 });
-                self.refuse(Kind::Hello, correlation, (code, detail));
+                self.refuse_any_kind(correlation, (code, detail));
             }
             ListenerAction::RefuseAndClose {
                 correlation,
@@ -175,7 +175,7 @@ impl<H: Host> PeerStream<'_, H> {
                 }
                 m.handshakes_failed
                     .inc(HandshakeFault::HelloNameNotInCertificate);
-                self.answer(&refusal(Kind::Hello, correlation, code, Offset(0), reason));
+                self.answer(&common_refusal(correlation, (code, reason)));
                 let at = self.cx.mono + REFUSAL_LINGER;
                 self.cx.timers.push(at, Timer::ClosePeer { conn, reason });
                 return false;
@@ -204,6 +204,12 @@ impl<H: Host> PeerStream<'_, H> {
     ) {
         self.count_refusal(code);
         self.answer(&refusal(kind, id, code, Offset(0), detail));
+    }
+
+    /// Refuses a request whose kind is unknown, or has no error message of its own.
+    pub(super) fn refuse_any_kind(&mut self, id: CorrelationId, refusal: PeerRefusal<'_>) {
+        self.count_refusal(refusal.0);
+        self.answer(&common_refusal(id, refusal));
     }
 
     pub(super) fn count_refusal(&self, code: PeerCode) {
@@ -247,6 +253,15 @@ impl<H: Host> PeerStream<'_, H> {
         let _ = self.cx.pump.finish(self.id.0, self.id.1);
         true
     }
+}
+
+/// The error message of a publish, which every release reads as the answer to any request.
+fn common_refusal(correlation: CorrelationId, (code, detail): PeerRefusal<'_>) -> Message {
+    Message::ForwardPublishError(Refusal {
+        correlation,
+        code,
+        detail: Text::shortened(detail),
+    })
 }
 
 fn fatal_fault(reason: FatalReason) -> FrameFault {

@@ -80,6 +80,7 @@ pub struct PeerLink<T, R> {
     pub(super) markers: Option<Markers<T>>,
     /// The peer does not support the forwards that carry a credential.
     pub(super) legacy_only: bool,
+    pub(super) is_extension: fn(T) -> bool,
     pub(super) actions: VecDeque<LinkAction<T, R>>,
     pub(super) counters: LinkCounters,
 }
@@ -99,9 +100,17 @@ impl<T: Copy, R> PeerLink<T, R> {
             streams: Streams::new(limits.streams, limits.large_request_bytes),
             markers: None,
             legacy_only: false,
+            is_extension: |_| false,
             actions: VecDeque::new(),
             counters: LinkCounters::default(),
         }
+    }
+
+    /// Names the forwards that travel in a kind above 24. A peer that lacks such a kind may still read credentials.
+    #[doc(hidden)]
+    pub fn with_extensions(mut self, is_extension: fn(T) -> bool) -> Self {
+        self.is_extension = is_extension;
+        self
     }
 
     /// The broker at the other end.

@@ -156,7 +156,8 @@ impl<T: Copy, R> PeerLink<T, R> {
         );
         match code {
             PeerCode::UnsupportedKind => {
-                self.legacy_only |= is_forward && sent.kind == ForwardKind::Authorized;
+                let has_base_kind = is_forward && !(self.is_extension)(sent.token);
+                self.legacy_only |= has_base_kind && sent.kind == ForwardKind::Authorized;
             }
             // Keep the link: a replicated batch may have been damaged in transit and is resent, and a client can cause
             // `Malformed` with an invalid value for a cache put or counter add. For any other request, `Malformed`
