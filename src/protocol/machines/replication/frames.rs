@@ -94,6 +94,9 @@ impl RequestFrame {
             | Extension::MultiPublishProbe(_)
             | Extension::HandlePublish(_)
             | Extension::HandlePublishProbe(_)
+            | Extension::Run(_)
+            | Extension::RunProbe(_)
+            | Extension::RunAnswer(_)
             | Extension::ConditionalOk(_) => return None,
         })
     }

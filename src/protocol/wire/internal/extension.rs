@@ -18,6 +18,7 @@ use super::marks::Marks;
 use super::message::{Bootstrap, CacheOp, Records, ShardRef};
 use super::multi_publish::{MultiPublish, MultiPublishWriter};
 use super::multi_records::{decode_list, BatchAnswer, LogBatch};
+use super::run::{Run, RunAnswer};
 use super::source::FieldSource;
 use super::text::Text;
 use crate::ids::{CorrelationId, Generation};
@@ -70,6 +71,8 @@ pub(super) trait ExtensionSource: FieldSource {
     fn conditional_op(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error>;
     fn multi_publish(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error>;
     fn handle_publish(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error>;
+    fn run(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error>;
+    fn run_answer(&mut self, correlation: CorrelationId) -> Result<RunAnswer, Self::Error>;
     fn log_batches(&mut self) -> Result<Vec<LogBatch>, Self::Error>;
     fn batch_answers(&mut self) -> Result<Vec<BatchAnswer>, Self::Error>;
 }
@@ -153,6 +156,17 @@ impl ExtensionSource for Fields {
             return Ok(Extension::HandlePublishProbe(correlation));
         }
         HandlePublish::decode(correlation, self).map(Extension::HandlePublish)
+    }
+
+    fn run(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error> {
+        if self.rest().is_empty() {
+            return Ok(Extension::RunProbe(correlation));
+        }
+        Run::decode(correlation, self).map(Extension::Run)
+    }
+
+    fn run_answer(&mut self, correlation: CorrelationId) -> Result<RunAnswer, Self::Error> {
+        RunAnswer::decode(correlation, self)
     }
 }
 
@@ -239,6 +253,10 @@ pub enum Extension {
     BackupOk(CorrelationId, BackupAnswer),
     Fetch(FetchRequest),
     FetchOk(CorrelationId, FetchAnswer),
+    Run(Run),
+    /// That kind with nothing but a correlation id: asks whether the peer reads it.
+    RunProbe(CorrelationId),
+    RunAnswer(RunAnswer),
 }
 
 impl Extension {
@@ -311,6 +329,8 @@ impl Extension {
             ExtensionKind::FetchOk => Self::FetchOk(correlation, FetchAnswer::read(fields)?),
             ExtensionKind::MultiPublish => fields.multi_publish(correlation)?,
             ExtensionKind::HandlePublish => fields.handle_publish(correlation)?,
+            ExtensionKind::Run => fields.run(correlation)?,
+            ExtensionKind::RunAnswer => Self::RunAnswer(fields.run_answer(correlation)?),
             ExtensionKind::MultiRecords => Self::MultiRecords(correlation, fields.log_batches()?),
             ExtensionKind::MultiRecordsOk => {
                 Self::MultiRecordsOk(correlation, fields.batch_answers()?)
@@ -456,6 +476,18 @@ impl Extension {
                 head.put_u32(answers.len() as u32);
                 answers.iter().for_each(|it| it.put(head));
                 ExtensionKind::MultiRecordsOk
+            }
+            Self::Run(run) => {
+                run.put(head);
+                ExtensionKind::Run
+            }
+            Self::RunProbe(correlation) => {
+                head.put_u64(correlation.0);
+                ExtensionKind::Run
+            }
+            Self::RunAnswer(answer) => {
+                answer.put(head);
+                ExtensionKind::RunAnswer
             }
             Self::MultiPublishProbe(correlation) => {
                 head.put_u64(correlation.0);

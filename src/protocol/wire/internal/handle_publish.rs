@@ -1,17 +1,14 @@
-//! Kind 0x4614: publishes like those of kind 0x4611, whose credentials are named by *handles*.
+//! Kind 0x4614: publishes like those of kind 0x4611, whose credentials are named by [handles](super::handles).
 //!
-//! Both ends of a QUIC stream keep the same table of credentials, and a handle is an index into it. A frame is a list of
-//! *runs*, each of one credential. The first run that needs a credential carries it.
-//!
-//! Invariant: the table has at most [`MAX_HANDLES`] credentials of [`MAX_TABLE_BYTES`] together.
+//! Brokers before 0.6.0 send it. A frame is a list of *runs*, each of one credential.
 
 use std::collections::VecDeque;
-use std::hash::{BuildHasher, BuildHasherDefault};
 
 use bytes::{BufMut, Bytes};
 
 use super::decode::Fields;
 use super::error::BodyError;
+use super::handles::{CredentialHandles, CredentialTable, HandleFault};
 use super::header::HEADER_BYTES;
 use super::kind::ExtensionKind;
 use super::multi_publish::{
@@ -20,13 +17,7 @@ use super::multi_publish::{
 use super::payloads::Payloads;
 use super::source::FieldSource;
 use super::text::{Credential, Text};
-use crate::hash::{NameHasher, NameMap};
 use crate::ids::{CorrelationId, Generation};
-
-const MAX_HANDLES: usize = 1024;
-const MAX_TABLE_BYTES: usize = 1 << 20;
-/// A token ends in its signature, so this many bytes at its end tell it from others.
-const HASHED_TAIL_BYTES: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HandlePublish {
@@ -107,65 +98,14 @@ fn put_run_head(handle: u32, credential: Option<&Credential>, count: u32, out: &
     out.put_u32(count);
 }
 
-/// Why a frame does not fit the table of its stream. The two ends then disagree, so the connection must close.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HandleFault {
-    Unknown,
-    TableFull,
-}
-
-impl HandleFault {
-    pub const fn reason(self) -> &'static str {
-        match self {
-            Self::Unknown => "a publish names a credential that was never sent",
-            Self::TableFull => "a stream has sent more credentials than it may",
-        }
-    }
-}
-
-/// One end's table of one QUIC stream.
-#[derive(Debug, Default)]
-pub struct CredentialTable {
-    credentials: Vec<Credential>,
-    bytes: usize,
-}
-
 impl CredentialTable {
-    fn has_room_for(&self, credential: &Credential) -> bool {
-        self.credentials.len() < MAX_HANDLES
-            && self.bytes + credential.as_str().len() <= MAX_TABLE_BYTES
-    }
-
-    fn truncate(&mut self, len: usize) {
-        for removed in self.credentials.drain(len..) {
-            self.bytes -= removed.as_str().len();
-        }
-    }
-
-    fn push(&mut self, credential: Credential) {
-        self.bytes += credential.as_str().len();
-        self.credentials.push(credential);
-    }
-
     /// The runs of a received frame, each with its credential. Whether that is valid is the caller's to judge.
     pub fn resolve(&mut self, frame: HandlePublish) -> Result<VecDeque<MultiPublish>, HandleFault> {
         let mut resolved = VecDeque::with_capacity(frame.runs.len());
         for run in frame.runs {
-            let handle = run.handle as usize;
-            if let Some(credential) = run.credential.filter(|_| handle <= self.credentials.len()) {
-                self.truncate(handle);
-                if !self.has_room_for(&credential) {
-                    return Err(HandleFault::TableFull);
-                }
-                self.push(credential.detached());
-            }
             resolved.push_back(MultiPublish {
                 names: frame.names.clone(),
-                credential: self
-                    .credentials
-                    .get(handle)
-                    .ok_or(HandleFault::Unknown)?
-                    .clone(),
+                credential: self.look_up(run.handle, run.credential)?.clone(),
                 publishes: run.publishes,
             });
         }
@@ -179,9 +119,7 @@ pub struct HandlePublishWriter {
     frame: Vec<u8>,
     publishes: usize,
     run: Option<OpenRun>,
-    table: CredentialTable,
-    /// By the hash of a credential's end. A credential that shares it with a later one is merely sent again.
-    handles: NameMap<u64, u32>,
+    handles: CredentialHandles,
 }
 
 #[derive(Debug)]
@@ -214,11 +152,10 @@ impl HandlePublishWriter {
             self.frame.put_u64(correlation.0);
             put_names(names, &mut self.frame);
         }
+        let handle = self.handles.handle_of(credential);
         match &mut self.run {
-            Some(run) if self.table.credentials[run.handle as usize].is_same(credential) => {
-                run.count += 1
-            }
-            _ => self.begin_run(credential),
+            Some(run) if run.handle == handle.index && !handle.is_new => run.count += 1,
+            _ => self.begin_run(handle.index, Some(credential).filter(|_| handle.is_new)),
         }
         self.frame.extend_from_slice(&correlation.0.to_be_bytes());
         put_publish(shard, generation, payloads, &mut self.frame);
@@ -226,24 +163,8 @@ impl HandlePublishWriter {
     }
 
     /// Begins a run that counts one publish.
-    fn begin_run(&mut self, credential: &Credential) {
+    fn begin_run(&mut self, handle: u32, unsent: Option<&Credential>) {
         self.end_run();
-        let token = credential.as_str().as_bytes();
-        let tail = &token[token.len().saturating_sub(HASHED_TAIL_BYTES)..];
-        let key = BuildHasherDefault::<NameHasher>::new().hash_one(tail);
-        let is_same = |handle: &u32| self.table.credentials[*handle as usize].is_same(credential);
-        let known = self.handles.get(&key).copied().filter(is_same);
-        let handle = known.unwrap_or_else(|| {
-            if !self.table.has_room_for(credential) {
-                self.table.truncate(0);
-                self.handles.clear();
-            }
-            let handle = self.table.credentials.len() as u32;
-            self.table.push(credential.clone());
-            self.handles.insert(key, handle);
-            handle
-        });
-        let unsent = Some(credential).filter(|_| known.is_none());
         put_run_head(handle, unsent, 0, &mut self.frame);
         self.run = Some(OpenRun {
             handle,
@@ -273,6 +194,7 @@ impl HandlePublishWriter {
 
 #[cfg(test)]
 mod tests {
+    use super::super::handles::MAX_HANDLES;
     use super::super::{hex, json, Extension};
     use super::*;
 

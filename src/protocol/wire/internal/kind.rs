@@ -54,6 +54,8 @@ wire_codes! {
         MultiRecords = 0x4612,
         MultiRecordsOk = 0x4613,
         HandlePublish = 0x4614,
+        Run = 0x4615,
+        RunAnswer = 0x4616,
         Backup = 0x4620,
         BackupOk = 0x4621,
         Fetch = 0x4622,
@@ -83,7 +85,8 @@ impl ExtensionKind {
             | Self::FetchOk => Kind::ReplicateOk,
             Self::ConditionalOp => Kind::AuthorizedForwardCacheOp,
             Self::ConditionalOk => Kind::ForwardCacheOk,
-            Self::MultiPublish | Self::HandlePublish => Kind::AuthorizedForwardPublish,
+            Self::MultiPublish | Self::HandlePublish | Self::Run => Kind::AuthorizedForwardPublish,
+            Self::RunAnswer => Kind::ForwardPublishOk,
         }
     }
 }

@@ -22,6 +22,7 @@ mod error;
 mod extension;
 mod fetch;
 mod handle_publish;
+mod handles;
 mod header;
 pub mod hex;
 pub mod json;
@@ -33,6 +34,7 @@ mod multi_records;
 mod multi_records_writer;
 mod payloads;
 mod reader;
+mod run;
 mod sides;
 mod source;
 mod text;
@@ -53,7 +55,9 @@ pub use extension::ReplicaStatus;
 #[doc(hidden)]
 pub use fetch::{FetchAnswer, FetchForm, FetchRequest};
 #[doc(hidden)]
-pub use handle_publish::{CredentialTable, HandleFault, HandlePublish, HandlePublishWriter};
+pub use handle_publish::{HandlePublish, HandlePublishWriter};
+#[doc(hidden)]
+pub use handles::{CredentialHandles, CredentialTable, HandleFault};
 pub use header::{correlation_of, Header, CORRELATION_BYTES, HEADER_BYTES, MAGIC, VERSION};
 pub use kind::{Family, Kind, Role};
 #[doc(hidden)]
@@ -70,6 +74,11 @@ pub use multi_records::{BatchAnswer, BatchHead, BatchInFrame, LogBatch, MAX_SHAR
 pub use multi_records_writer::{BatchEncoder, EncodedBatch, MultiRecordsWriter};
 pub use payloads::{batch_checksum, Payloads, PayloadsIter};
 pub use reader::{BrokenStream, FrameReader, ReadEvent};
+#[doc(hidden)]
+pub use run::{
+    run_head, EntryAnswer, EntryOutcome, Run, RunAnswer, RunEntry, RunSection, RunWriter,
+    MAX_RUN_ENTRIES,
+};
 pub use sides::{
     on_answer_event, on_request_event, refusal, unsupported_kind_refusal, AnswerFault, Inbound,
 };

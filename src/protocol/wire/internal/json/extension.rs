@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use bytes::{BufMut, Bytes};
 use serde_json::{json, Value};
 
+use super::run;
 use super::{
     decoded, message_to_json, number_of, payloads_to_json, refused, shard_to_json, wrong,
     LineError, Object,
@@ -19,7 +20,7 @@ use crate::wire::internal::multi_publish::{ShardPublish, MAX_PUBLISHES};
 use crate::wire::internal::source::FieldSource;
 use crate::wire::internal::{
     BatchAnswer, Credential, DecodeError, Extension, ExtensionKind, LogBatch, Mark, MarkedRecords,
-    Marks, Message, MultiPublish, Payloads, RecordRole, ReplicaLog, MAX_SHARED_BATCHES,
+    Marks, Message, MultiPublish, Payloads, RecordRole, ReplicaLog, RunAnswer, MAX_SHARED_BATCHES,
 };
 
 pub(super) fn decode(kind: ExtensionKind, correlation: CorrelationId, body: Bytes) -> Value {
@@ -129,6 +130,9 @@ fn to_json(kind: ExtensionKind, message: &Extension) -> Value {
                 "offset": it.offset.to_string(),
             }))),
         }),
+        Extension::Run(m) => run::to_json(m),
+        Extension::RunProbe(_) => json!({"sections": null}),
+        Extension::RunAnswer(m) => run::answer_to_json(m),
         Extension::MultiPublishProbe(_) => json!({"publishes": []}),
         Extension::MultiPublish(m) => json!({
             "tenant_id": m.names[0].as_str(),
@@ -233,7 +237,11 @@ fn role_to_json(role: RecordRole) -> Value {
 }
 
 impl Object<'_> {
-    fn list(&self, field: &'static str, len: RangeInclusive<usize>) -> Result<&[Value], LineError> {
+    pub(super) fn list(
+        &self,
+        field: &'static str,
+        len: RangeInclusive<usize>,
+    ) -> Result<&[Value], LineError> {
         match self.field(field)? {
             Value::Array(list) if len.contains(&list.len()) => Ok(list),
             _ => Err(wrong(field, "a list of a length that the frame allows")),
@@ -395,6 +403,17 @@ impl ExtensionSource for Object<'_> {
             names,
             runs,
         }))
+    }
+
+    fn run(&mut self, correlation: CorrelationId) -> Result<Extension, LineError> {
+        if !self.is_present("sections_present", "sections")? {
+            return Ok(Extension::RunProbe(correlation));
+        }
+        run::from_json(correlation, self).map(Extension::Run)
+    }
+
+    fn run_answer(&mut self, correlation: CorrelationId) -> Result<RunAnswer, LineError> {
+        run::answer_from_json(correlation, self)
     }
 
     fn multi_publish(&mut self, correlation: CorrelationId) -> Result<Extension, LineError> {

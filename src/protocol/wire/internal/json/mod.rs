@@ -5,6 +5,7 @@
 //! their wire value, an absent value `null`. Not on any data path.
 
 mod extension;
+mod run;
 
 use bytes::Bytes;
 use serde_json::{json, Map, Value};

@@ -1,0 +1,111 @@
+//! The JSON form of runs and their answers.
+
+use serde_json::{json, Value};
+
+use super::{payloads_to_json, wrong, LineError, Object};
+use crate::ids::CorrelationId;
+use crate::wire::internal::source::FieldSource;
+use crate::wire::internal::{
+    Credential, EntryAnswer, EntryOutcome, Run, RunAnswer, RunEntry, RunSection, MAX_RUN_ENTRIES,
+};
+
+pub(super) fn to_json(run: &Run) -> Value {
+    json!({
+        "tenant_id": run.tenant.as_str(),
+        "handle": run.handle,
+        "credential": run.credential.as_ref().map(Credential::as_str),
+        "sections": Value::from_iter(run.sections.iter().map(section_to_json)),
+    })
+}
+
+fn section_to_json(section: &RunSection) -> Value {
+    let entry_to_json = |entry: &RunEntry| {
+        json!({
+            "id": entry.id,
+            "shard": entry.shard,
+            "generation": entry.generation.to_string(),
+            "payloads": payloads_to_json(&entry.payloads),
+        })
+    };
+    json!({
+        "namespace": section.namespace.as_str(),
+        "stream": section.stream.as_str(),
+        "entries": Value::from_iter(section.entries.iter().map(entry_to_json)),
+    })
+}
+
+pub(super) fn answer_to_json(answer: &RunAnswer) -> Value {
+    let entry_to_json = |entry: &EntryAnswer| {
+        let mut object = match &entry.outcome {
+            EntryOutcome::Stored { first_offset } => {
+                json!({"first_offset": first_offset.to_string()})
+            }
+            EntryOutcome::Refused { code, detail } => {
+                json!({"code": code.code(), "detail": detail.as_str()})
+            }
+            EntryOutcome::Redirected {
+                node_id,
+                generation,
+            } => json!({"node_id": node_id.as_str(), "generation": generation.to_string()}),
+        };
+        object["id"] = json!(entry.id);
+        object["outcome"] = json!(entry.outcome.code());
+        object
+    };
+    json!({
+        "last": answer.is_last,
+        "entries": Value::from_iter(answer.entries.iter().map(entry_to_json)),
+    })
+}
+
+pub(super) fn from_json(
+    correlation: CorrelationId,
+    object: &mut Object<'_>,
+) -> Result<Run, LineError> {
+    let sections = object.list("sections", 0..=MAX_RUN_ENTRIES)?;
+    let sections = sections
+        .iter()
+        .map(section_from_json)
+        .collect::<Result<_, _>>()?;
+    let read_credential = |object: &mut Object<'_>, field| Ok(Credential::new(object.str(field)?)?);
+    let run = Run {
+        correlation,
+        tenant: object.text("tenant_id")?,
+        handle: object.u32("handle")?,
+        credential: object.optional("credential_present", "credential", read_credential)?,
+        sections,
+    };
+    match run.invalid_field() {
+        Some(_) => Err(wrong(
+            "entries",
+            "entries with rising ids, each with a payload",
+        )),
+        None => Ok(run),
+    }
+}
+
+fn section_from_json(section: &Value) -> Result<RunSection, LineError> {
+    let mut section = Object::of(section, "sections")?;
+    let read_entry = |entry| RunEntry::read(&mut Object::of(entry, "entries")?);
+    let entries = section.list("entries", 1..=MAX_RUN_ENTRIES)?;
+    let entries = entries.iter().map(read_entry).collect::<Result<_, _>>()?;
+    Ok(RunSection {
+        namespace: section.text("namespace")?,
+        stream: section.text("stream")?,
+        entries,
+    })
+}
+
+pub(super) fn answer_from_json(
+    correlation: CorrelationId,
+    object: &mut Object<'_>,
+) -> Result<RunAnswer, LineError> {
+    let read_entry = |entry| EntryAnswer::read(&mut Object::of(entry, "entries")?);
+    let entries = object.list("entries", 0..=MAX_RUN_ENTRIES)?;
+    let entries = entries.iter().map(read_entry).collect::<Result<_, _>>()?;
+    Ok(RunAnswer {
+        correlation,
+        is_last: object.flag("last")?,
+        entries,
+    })
+}

@@ -1,0 +1,149 @@
+use bytes::{Bytes, BytesMut};
+
+use super::*;
+use crate::wire::internal::{hex, json, CredentialTable, Extension};
+
+const ID: CorrelationId = CorrelationId(9);
+
+fn entry(id: u8, records: &[&str]) -> RunEntry {
+    RunEntry {
+        id,
+        shard: 3,
+        generation: Generation(7),
+        payloads: Payloads::from_slices(records).unwrap(),
+    }
+}
+
+fn run_of(sections: impl IntoIterator<Item = Vec<RunEntry>>) -> Run {
+    let section = |entries| RunSection {
+        namespace: Text::shortened("n"),
+        stream: Text::shortened("s"),
+        entries,
+    };
+    Run {
+        correlation: ID,
+        tenant: Text::shortened("t"),
+        handle: 0,
+        credential: Credential::new("k").ok(),
+        sections: sections.into_iter().map(section).collect(),
+    }
+}
+
+fn answer() -> RunAnswer {
+    let outcomes = [
+        EntryOutcome::Stored {
+            first_offset: Offset(5),
+        },
+        EntryOutcome::Refused {
+            code: ErrorCode::Overload,
+            detail: Text::shortened("x"),
+        },
+        EntryOutcome::Redirected {
+            node_id: Text::shortened("b"),
+            generation: Generation(8),
+        },
+    ];
+    let entries = (0..).zip(outcomes);
+    RunAnswer {
+        correlation: ID,
+        is_last: true,
+        entries: entries
+            .map(|(id, outcome)| EntryAnswer { id, outcome })
+            .collect(),
+    }
+}
+
+fn frame_of(message: &Extension) -> Bytes {
+    message.parts().unwrap().concat().into()
+}
+
+fn decode(kind: ExtensionKind, frame: &Bytes) -> Result<Extension, BodyError> {
+    Extension::decode(kind, frame.slice(HEADER_BYTES..))
+}
+
+#[test]
+fn a_run_and_its_answer_have_the_documented_layout() {
+    let body = |message| hex::to_hex(&frame_of(&message)[HEADER_BYTES..]);
+    let run = "0000000000000009 00000001 74 00000000 01 00000001 6b \
+               00000001 6e 00000001 73 00000001 \
+               02 00000003 0000000000000007 00000001 00000001 61";
+    assert_eq!(
+        body(Extension::Run(run_of([vec![entry(2, &["a"])]]))),
+        run.replace(' ', "")
+    );
+    let overload = ErrorCode::Overload.code();
+    let expected = format!(
+        "0000000000000009 01 00 00 0000000000000005 01 01 {overload:04x} 00000001 78 \
+         02 02 00000001 62 0000000000000008"
+    );
+    assert_eq!(
+        body(Extension::RunAnswer(answer())),
+        expected.replace(' ', "")
+    );
+}
+
+#[test]
+fn runs_and_answers_round_trip_as_frames_and_as_json() {
+    let run = run_of([
+        vec![entry(0, &["a", ""]), entry(4, &["b"])],
+        vec![entry(255, &["c"])],
+    ]);
+    for (kind, message) in [
+        (ExtensionKind::Run, Extension::RunProbe(ID)),
+        (ExtensionKind::Run, Extension::Run(run)),
+        (ExtensionKind::RunAnswer, Extension::RunAnswer(answer())),
+    ] {
+        let frame = frame_of(&message);
+        for end in HEADER_BYTES..frame.len() {
+            assert_ne!(decode(kind, &frame.slice(..end)).as_ref(), Ok(&message));
+        }
+        assert_eq!(decode(kind, &frame), Ok(message));
+        let line = hex::to_hex(&frame);
+        let as_json = json::decode_line(&line).to_string();
+        assert_eq!(json::encode_line(&as_json), Ok(line));
+    }
+}
+
+#[test]
+fn a_run_whose_entries_could_not_be_told_apart_or_answered_does_not_decode() {
+    for (sections, field) in [
+        (vec![vec![entry(1, &["a"])], vec![entry(1, &["b"])]], "id"),
+        (vec![vec![entry(1, &["a"]), entry(0, &["b"])]], "id"),
+        (vec![vec![entry(0, &[])]], "payloads"),
+        (vec![vec![]], "count"),
+    ] {
+        let frame = frame_of(&Extension::Run(run_of(sections)));
+        let decoded = decode(ExtensionKind::Run, &frame);
+        assert_eq!(decoded, Err(BodyError::BadValue { field }));
+    }
+}
+
+#[test]
+fn a_credential_crosses_a_stream_once_and_an_entry_is_found_again() {
+    let payloads = Payloads::from_slices(["a", "b"]).unwrap();
+    let mut writer = RunWriter::default();
+    writer.begin_section("n", "s");
+    let payloads_at = writer.push(0, 3, Generation(7), &payloads);
+    let sections = writer.finish();
+    assert_eq!(
+        Payloads::parse_at(&sections, payloads_at).unwrap().0,
+        payloads
+    );
+
+    let mut sender = CredentialHandles::default();
+    let mut receiver = CredentialTable::default();
+    for (token, is_sent) in [("one", true), ("two", true), ("one", false)] {
+        let credential = Credential::new(token).unwrap();
+        let scratch = &mut BytesMut::new();
+        let head = run_head(scratch, &mut sender, ID, "t", &credential, &sections).unwrap();
+        let frame = [head, sections.clone()].concat().into();
+        let Ok(Extension::Run(run)) = decode(ExtensionKind::Run, &frame) else {
+            panic!("the frame is no run");
+        };
+        assert_eq!(run.credential.is_some(), is_sent);
+        assert_eq!(
+            receiver.look_up(run.handle, run.credential),
+            Ok(&credential)
+        );
+    }
+}
