@@ -23,6 +23,8 @@ pub(crate) enum Feature {
     UnequalLinks,
     ExtremeSettings,
     PlannedAct,
+    WideReads,
+    ReleasesWithoutRuns,
 }
 
 impl Feature {
@@ -32,8 +34,11 @@ impl Feature {
             Self::SharedBatches => 750,
             Self::Incidents => 400,
             Self::UnequalCores | Self::SlowRepairs => 300,
-            Self::DamagedStretches | Self::UnequalLinks => 250,
-            Self::ChangesOfCores | Self::AcceptedLosses | Self::RepeatedPayloads => 200,
+            Self::DamagedStretches | Self::UnequalLinks | Self::WideReads => 250,
+            Self::ChangesOfCores
+            | Self::AcceptedLosses
+            | Self::RepeatedPayloads
+            | Self::ReleasesWithoutRuns => 200,
             Self::IdleShards | Self::HastyOperator | Self::OutageDrill | Self::ExtremeSettings => {
                 150
             }

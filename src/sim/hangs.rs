@@ -77,11 +77,15 @@ impl World {
             self.hangs.choices.chance(500),
         );
         for core in (0..self.env.cores(node)).filter(|core| is_whole || *core == own) {
-            self.env
-                .note(|| format!("the disk of n{node}.{core} hangs"));
-            self.hangs.held.entry((node, core)).or_default();
+            self.hang_core(node, core);
         }
         self.env.judge.count("hung_disks", 1);
+    }
+
+    pub(super) fn hang_core(&mut self, node: usize, core: usize) {
+        self.env
+            .note(|| format!("the disk of n{node}.{core} hangs"));
+        self.hangs.held.entry((node, core)).or_default();
     }
 
     pub(super) fn thaw(&mut self, node: usize) {

@@ -132,6 +132,8 @@ pub struct Network {
     pub(super) cores: Vec<usize>,
     /// Whether followers read frames of several batches.
     pub(super) shares_batches: bool,
+    /// Whether each node reads runs of publishes.
+    pub(super) reads_runs: Vec<bool>,
 }
 
 impl Network {
@@ -146,6 +148,7 @@ impl Network {
             links: latency_us.into_iter().map(links_from).collect(),
             cores: vec![cores; nodes],
             shares_batches: false,
+            reads_runs: vec![true; nodes],
         }
     }
 

@@ -58,6 +58,10 @@ pub(super) fn mint_for(tenant: &str, sub: &str, namespace: &str) -> String {
     let perms = actions
         .split(' ')
         .map(|it| format!("{it}:{tenant}/{namespace}/*"));
+    mint_with(tenant, sub, perms.collect())
+}
+
+pub(super) fn mint_with(tenant: &str, sub: &str, perms: Vec<String>) -> String {
     let request = MintRequest {
         tenant: tenant.into(),
         sub: sub.into(),
@@ -65,7 +69,7 @@ pub(super) fn mint_for(tenant: &str, sub: &str, namespace: &str) -> String {
         exp: u32::MAX.into(),
         nbf: None,
         kid: Some("k".into()),
-        perms: perms.collect(),
+        perms,
     };
     mint(&request, &signing_key()).expect("valid permissions")
 }

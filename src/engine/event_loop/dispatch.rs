@@ -8,7 +8,9 @@ use storage_uring::{Completion, ReadError};
 
 use super::caches::Admitted;
 use super::clients::Router;
-use super::context::{Failure, Reader, Reply, Request, Response, Ticket, Waiter, Work, Writer};
+use super::context::{
+    Failure, Reader, Reply, Request, Response, RunReply, Ticket, Waiter, Work, Writer,
+};
 use super::groups::GroupRequest;
 use super::host::{Decision, Host, Storage};
 use super::logs::StreamRequest;
@@ -57,7 +59,8 @@ impl<H: Host> EventLoop<H> {
         self.serve_in_order(writes);
     }
 
-    fn serve_in_order(&mut self, writes: Vec<(Ticket, Request)>) {
+    #[inline]
+    fn serve_in_order(&mut self, writes: impl IntoIterator<Item = (Ticket, Request)>) {
         for (ticket, request) in writes {
             // The leader may have held an earlier one, and released it at once.
             while let Some((ticket, earlier)) = self.leader.poll_released() {
@@ -121,6 +124,7 @@ impl<H: Host> EventLoop<H> {
     fn has_deferred(&self) -> bool {
         self.clients.has_deferred(&self.cx)
             || self.cx.has_requests_to_resume()
+            || self.cx.due_runs() > 0
             || self.forwards.has_ready()
             || self.cx.has_finished_reads()
             || self.backups.has_blocks()
@@ -144,6 +148,10 @@ impl<H: Host> EventLoop<H> {
 
     /// Serves a request whose tenant has its turn, unless it has to wait for its shard or its window.
     fn serve_now(&mut self, ticket: Ticket, request: Request) {
+        // What follows concerns one shard, so a run passes it entry by entry.
+        if let Work::Run(_) = request.work {
+            return self.execute(ticket, request);
+        }
         if self.cx.is_overdue(&request) {
             return self.cx.refuse_overdue(ticket);
         }
@@ -183,6 +191,18 @@ impl<H: Host> EventLoop<H> {
         let accepted = match request.work {
             Work::Append(payloads, grant) => {
                 logs.handle_append(cx, ticket, &shard, generation, payloads, grant)
+            }
+            Work::Run(run) => {
+                let ticket_of = cx.begin_run(ticket, &run);
+                return self.serve_in_order(run.entries.into_iter().map(|entry| {
+                    let append = Request {
+                        shard: entry.shard,
+                        generation: entry.generation,
+                        work: Work::Append(entry.payloads, Arc::clone(&run.grant)),
+                        ..request
+                    };
+                    (ticket_of(entry.id), append)
+                }));
             }
             Work::Stream(op, grant) => {
                 let request = StreamRequest {
@@ -252,6 +272,9 @@ impl<H: Host> EventLoop<H> {
 
     /// The reply to a request of this core, unless it was cancelled.
     pub(super) fn deliver(&mut self, id: u64, reply: Reply) {
+        if let Ok(Response::Run(reply)) = reply {
+            return self.deliver_to_run(id, reply);
+        }
         let cx = &mut self.cx;
         let Some(waiter) = cx.take_waiter(id) else {
             return;
@@ -269,9 +292,8 @@ impl<H: Host> EventLoop<H> {
             };
         }
         match waiter {
-            Waiter::Publish(publish) => {
-                let result = reply!(Appended);
-                self.clients.handle_appended(cx, publish, result);
+            Waiter::Run(_) | Waiter::PeerRun(_) => {
+                internal_fault(&cx.metrics, "a run got a reply of another kind")
             }
             Waiter::Produce(batch) => {
                 let result = reply!(Stream);
@@ -319,12 +341,25 @@ impl<H: Host> EventLoop<H> {
         }
     }
 
+    /// The waiter of a run stays until its last reply.
+    fn deliver_to_run(&mut self, id: u64, reply: RunReply) {
+        let cx = &mut self.cx;
+        let is_last = reply.is_last;
+        match cx.waiter(id) {
+            Some(&Waiter::Run(run)) => self.clients.handle_run_reply(cx, run, reply),
+            Some(&Waiter::PeerRun(run)) => self.peers.handle_run_reply(cx, run, reply),
+            _ => internal_fault(&cx.metrics, "another request got the reply of a run"),
+        }
+        if is_last {
+            cx.take_waiter(id);
+        }
+    }
+
     pub(super) fn take_completions(&mut self) {
         let mut completions = std::mem::take(&mut self.completions);
         self.cx.storage.poll_completions(&mut completions);
         self.cx.note_device_progress();
         if !completions.is_empty() {
-            self.cx.prefetch_writers(&completions);
             self.copy_commit_totals();
         }
         for done in completions.drain(..) {

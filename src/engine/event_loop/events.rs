@@ -102,10 +102,15 @@ impl<H: Host> EventLoop<H> {
         } else if self.peers.owns(conn) {
             self.peers.handle_readable(cx, leader, conn, stream);
         } else {
-            let stored = self
-                .forwards
-                .read_answers(cx, &mut self.links, conn, stream);
-            self.clients.handle_stored(cx, stored.as_slice());
+            self.links.handle_readable(cx, conn, stream);
+            while let Some((run, answer)) = self.links.poll_run_answer() {
+                let stored = self
+                    .forwards
+                    .handle_run_answer(cx, &mut self.links, run, answer);
+                if let Some((owner, batches)) = stored {
+                    self.clients.handle_stored(cx, Some(&owner), &batches);
+                }
+            }
         }
     }
 

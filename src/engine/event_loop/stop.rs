@@ -19,7 +19,7 @@ impl<H: Host> EventLoop<H> {
                 "large batches not appended whole",
             ),
             (
-                self.cx.pending_requests() + self.clients.unsent_answers(),
+                self.cx.pending_requests() + self.cx.due_runs() + self.clients.unsent_answers(),
                 "requests to shards without an answer",
             ),
             (self.caches.pending_reads(), "cache reads not finished"),

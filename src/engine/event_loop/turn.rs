@@ -90,6 +90,8 @@ impl<H: Host> EventLoop<H> {
         self.forwards
             .start_ready(&mut self.cx, &mut self.links, &mut self.leader);
         self.logs.append_piece(&mut self.leader.with(&mut self.cx));
+        // This late, so that all entries of a run that have ended in this turn share a reply.
+        self.cx.reply_to_runs();
         self.dispatch();
         if self
             .groups
@@ -104,7 +106,6 @@ impl<H: Host> EventLoop<H> {
         self.logs.end_turn();
         self.cx.storage.kick();
         self.cx.send_backlog();
-        self.links.end_shared_frames(&mut self.cx);
         is_busy |= self.cx.pump.flush(self.cx.now);
         self.peers.resume(&mut self.cx);
         is_busy |= self.resume_clients();
@@ -195,8 +196,7 @@ impl<H: Host> EventLoop<H> {
                 }
             }
             CoreMessage::Request { id, request } => {
-                let core = from as u16;
-                self.serve(Ticket { core, id }, *request);
+                self.serve(Ticket::new(from as u16, id), *request);
             }
             CoreMessage::Reply { id, reply } => self.deliver(id, reply),
             #[allow(deprecated)]

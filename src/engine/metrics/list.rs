@@ -123,7 +123,8 @@ metrics! {
         counter forwards_unreachable "forwards_unreachable_total" "Attempts to forward a request that were not sent, because there was no usable connection to the leader.";
         counter forwards_retried "forwards_retried_total" "Forwards tried again after an answer that proves nothing was written.";
         counter forwards_redirected "forwards_redirected_total" "Forwards that were answered with a redirect to another leader.";
-        counter forwards_shared "forwards_shared_total" "Forwards sent in a frame that can carry publishes for several shards.";
+        counter forwards_shared "forwards_shared_total" "Forwards sent in a run, which carries publishes for several shards.";
+        counter forward_runs "forward_runs_total" "Runs sent. Each has the small publishes of one read of a client for one leader.";
         counter forwards_held "forwards_held_total" "Forwards delayed to keep the order of a client's QUIC stream.";
         counter forwards_fell_back "forwards_fell_back_total" "Forwards sent again in an older frame kind, because the peer does not support the newer one.";
         gauge forwards_in_flight "forwards_in_flight" "Forwarded requests not answered yet.";

@@ -10,13 +10,13 @@ use super::cache::Versioned;
 use super::correlation::Family;
 use super::forward::ForwardOp;
 use super::handshake::Incoming;
-use super::outcome::{Appended, NotLeader, PeerError, Target};
+use super::outcome::{Appended, NotLeader, PeerError, SendResult, Target};
 use super::ownership::ForwardAdmission;
 use super::peer::Answer;
 use crate::ids::{CorrelationId, NodeId, Offset};
 use crate::wire::internal::{
-    self, AnswerFault, BodyError, CacheOpKind, DecodeError, EncodeError, Extension, ExtensionKind,
-    Frame, Inbound, Kind, Message, Text,
+    self, AnswerFault, BodyError, CacheOpKind, DecodeError, EncodeError, EntryOutcome, Extension,
+    ExtensionKind, Frame, Inbound, Kind, Message, Text,
 };
 
 /// The payload of a peer's successful answer, for any kind of request.
@@ -123,6 +123,30 @@ pub fn decode_answer(frame: Frame) -> Result<(CorrelationId, Answer<PeerReply>),
             Err(error) => Err(BadAnswer::Unreadable(kind, error)),
         },
     }
+}
+
+/// The result that a lone publish would have had in place of a run's entry; `None` if the entry is stored.
+#[doc(hidden)]
+pub fn failure_of_entry(outcome: &EntryOutcome) -> Option<SendResult<PeerReply>> {
+    Some(match outcome {
+        EntryOutcome::Stored { .. } => return None,
+        EntryOutcome::Refused { code, detail } => {
+            SendResult::Error(error_of(*code, detail, Offset(0)))
+        }
+        EntryOutcome::Redirected {
+            node_id,
+            generation,
+        } => match NodeId::new(node_id.as_str()) {
+            Ok(node) => SendResult::NotLeader(NotLeader {
+                owner: Target {
+                    node,
+                    generation: *generation,
+                },
+                internal_addr: Arc::from(""),
+            }),
+            Err(_) => SendResult::Error(PeerError::bare(internal::ErrorCode::Unavailable)),
+        },
+    })
 }
 
 fn redirect_of(redirect: &internal::NotLeader) -> Answer<PeerReply> {

@@ -85,14 +85,30 @@ impl OrderChain {
         self.sent() > usize::from(is_sent)
     }
 
+    /// Whether a new request on route `way` may be sent at once.
+    #[doc(hidden)]
+    #[inline]
+    pub fn is_open_to(&self, way: u64) -> bool {
+        // All requests in flight must use the same route.
+        let goes_along = self.entries.back().is_none_or(|last| last.way == way);
+        self.unsent.is_empty() && goes_along
+    }
+
+    /// Gives the request identified by `token` another token. Its place in the chain stays.
+    #[doc(hidden)]
+    pub fn rename(&mut self, token: u64, new_token: u64) {
+        if let Some(at) = self.position(token) {
+            self.entries[at].token = new_token;
+        }
+    }
+
     /// Adds the request identified by `token`, on route `way`, to the chain. Returns [`Turn::Send`] or [`Turn::Hold`].
     #[inline]
     pub fn begin(&mut self, token: u64, way: u64) -> Turn {
-        // All requests in flight must use the same route.
-        let goes_along = self.entries.back().is_none_or(|last| last.way == way);
-        let (state, turn) = match self.unsent.is_empty() && goes_along {
-            true => (State::Sent, Turn::Send),
-            false => (State::Held, Turn::Hold),
+        let (state, turn) = if self.is_open_to(way) {
+            (State::Sent, Turn::Send)
+        } else {
+            (State::Held, Turn::Hold)
         };
         let sequence = self.next_sequence;
         self.next_sequence += 1;
@@ -111,7 +127,7 @@ impl OrderChain {
     /// Whether a request that is never retried may use route `way` without joining the chain. If so, the requests in
     /// flight are marked overtaken, because their retries would arrive after it.
     pub fn try_bypass(&mut self, way: u64) -> bool {
-        let may = self.unsent.is_empty() && self.entries.back().is_none_or(|last| last.way == way);
+        let may = self.is_open_to(way);
         if may {
             self.overtaken = self.entries.len();
         }

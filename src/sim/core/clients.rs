@@ -206,7 +206,8 @@ impl Core {
         }
     }
 
-    pub(super) fn send_request(&mut self, env: &mut Env, request: Arc<Request>) {
+    /// The core reads the request in its next turn.
+    pub(crate) fn send_request(&mut self, env: &mut Env, request: Arc<Request>) {
         env.judge.on_start(&request, self.at, env.now_us);
         let is_publish = matches!(request.work, Work::Publish(_));
         let who = match (request.has_good_credential, request.is_revocable()) {

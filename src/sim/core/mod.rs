@@ -10,6 +10,7 @@ mod input;
 mod observe;
 mod outcomes;
 mod peers;
+mod runs;
 mod settings;
 mod views;
 
@@ -38,7 +39,7 @@ pub use settings::GROUP_LIMITS;
 pub use views::{logs_of_shard, stream_of, ReaderAnswer};
 
 /// Capacity of a cross-core queue once the simulator has stopped injecting faults.
-const HEALED_QUEUE_CAPACITY: usize = 256;
+pub(crate) const HEALED_QUEUE_CAPACITY: usize = 256;
 
 /// One core for the life of a process. Its disk, the `Journal`, survives restarts.
 pub struct Core {

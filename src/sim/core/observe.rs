@@ -17,7 +17,6 @@ use felix_uring_protocol::machines::replication::leader::{
 };
 use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::machines::replication::ReplicateBody;
-use felix_uring_protocol::wire::internal::CredentialTable;
 
 use super::host::SimHost;
 use super::{logs_of_shard, stream_of, Core, GroupLife};
@@ -43,8 +42,6 @@ pub(super) struct Seen {
     /// The end offset of the live values that the running compaction has appended again.
     compacted_end: u64,
     group_lives: BTreeMap<GroupAt, u64>,
-    /// What it has sent on each stream of its links, by connection and stream.
-    pub credentials: BTreeMap<(u32, u8), CredentialTable>,
 }
 
 /// What has been observed of a shard's latest leader state machine.

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use felix_uring_engine::transport::{self, CloseReason};
-use felix_uring_protocol::ids::{CorrelationId, Offset};
+use felix_uring_protocol::ids::{CorrelationId, Generation, Offset};
 use felix_uring_protocol::machines::cache::record::CounterRecord;
 use felix_uring_protocol::machines::handshake::CloseCause;
 use felix_uring_protocol::machines::outcome::{PeerCode, Target};
@@ -12,9 +12,8 @@ use felix_uring_protocol::machines::replication::leader::FollowerIdx;
 use felix_uring_protocol::machines::replication::types::kind_of;
 use felix_uring_protocol::machines::replication::{ReplicateAnswer, ReplicateBody};
 use felix_uring_protocol::wire::internal::{
-    decode_body, encode, refusal, AckMode, Credential, Extension, ForwardPublish, Frame,
-    FrameReader, HandlePublish, LogBatch, Message, MultiPublish, NotLeader, Payloads, ReadEvent,
-    ShardRef, Text,
+    decode_body, encode, refusal, Credential, Extension, Frame, FrameReader, LogBatch, Message,
+    NotLeader, Payloads, ReadEvent, ShardRef, Text,
 };
 
 use super::host::{conn_id, ACCEPTED, CLIENT, DIALLED};
@@ -26,14 +25,14 @@ use crate::scenarios::Tamper;
 use crate::workload::{token, RecordMark};
 
 /// Correlation id of injected requests, whose answers nobody waits for.
-const UNAWAITED: CorrelationId = CorrelationId(u64::MAX - 1);
+pub(super) const UNAWAITED: CorrelationId = CorrelationId(u64::MAX - 1);
 
 /// The QUIC stream on which a request is being sent to node `to`.
-struct Wire<'a> {
-    env: &'a mut Env,
-    conn: ConnId,
-    stream: u8,
-    to: usize,
+pub(super) struct Wire<'a> {
+    pub env: &'a mut Env,
+    pub conn: ConnId,
+    pub stream: u8,
+    pub to: usize,
 }
 
 impl Wire<'_> {
@@ -41,18 +40,30 @@ impl Wire<'_> {
         self.env.send(self.conn, Side::Dialler, self.stream, frame);
     }
 
-    fn send_extension(&mut self, message: Extension) {
+    pub(super) fn send_extension(&mut self, message: Extension) {
         let [frame, ..] = message.parts().expect("it fits");
         self.send(frame);
     }
 
-    fn answer(&mut self, frame: Bytes) {
+    pub(super) fn answer(&mut self, frame: Bytes) {
         self.env.send(self.conn, Side::Listener, self.stream, frame);
     }
 
-    fn forges(&mut self) -> bool {
+    pub(super) fn forges(&mut self) -> bool {
         let per_mille = self.env.plan.bad_credential_per_mille;
         self.env.injects(Fault::BadCredential, per_mille)
+    }
+
+    pub(super) fn sheds(&mut self) -> bool {
+        let per_mille = self.env.plan.shed_per_mille;
+        self.env.injects(Fault::Shedding, per_mille)
+    }
+
+    /// Sometimes the broker that a made-up redirect names.
+    pub(super) fn false_owner(&mut self) -> Option<Text> {
+        let next = (self.to + 1) % self.env.plan.nodes;
+        let injects = self.env.injects(Fault::FalseRedirect, 8);
+        injects.then(|| Text::from(&self.env.catalog.nodes[next]))
     }
 
     fn is_legacy(&self) -> bool {
@@ -120,28 +131,23 @@ impl Core {
                 Ok(Extension::ConditionalOp(op, _)) => {
                     return self.on_lone_forward(wire, Message::CacheOp(op), frame)
                 }
-                Ok(
-                    Extension::Survey { .. }
-                    | Extension::MultiPublishProbe(_)
-                    | Extension::Fetch(_)
-                    | Extension::Fence { .. },
-                ) => return wire.send(frame),
+                Ok(Extension::Survey { .. } | Extension::Fetch(_) | Extension::Fence { .. }) => {
+                    return wire.send(frame)
+                }
                 // Scripts and false refusals act on single requests, so some followers read no shared frames.
                 Ok(Extension::MultiRecords(_, batches))
                     if batches.is_empty() && !wire.env.network.shares_batches =>
                 {
                     return wire.send(of_unknown_kind(&frame))
                 }
-                // Those brokers are also of a release before credential handles.
-                Ok(Extension::HandlePublishProbe(_)) if !wire.env.network.shares_batches => {
-                    return wire.send(of_unknown_kind(&frame))
+                Ok(Extension::RunProbe(_)) if wire.env.network.reads_runs[to] => {
+                    return wire.send(frame)
                 }
-                Ok(Extension::HandlePublishProbe(_)) => return wire.send(frame),
-                Ok(Extension::HandlePublish(m)) => return self.on_handle_publish(wire, m),
+                Ok(Extension::RunProbe(_)) => return wire.send(of_unknown_kind(&frame)),
+                Ok(Extension::Run(run)) => return self.on_run(wire, run),
                 Ok(Extension::MultiRecords(id, batches)) => {
                     return self.on_multi_records(wire, id, batches)
                 }
-                Ok(Extension::MultiPublish(m)) => return self.on_multi_publish(wire, m),
                 extension => extension.ok().and_then(RequestFrame::of_extension),
             },
             Some(Frame::Base(ReadEvent::Frame { kind, body })) => match decode_body(kind, body) {
@@ -163,57 +169,23 @@ impl Core {
         }
     }
 
-    /// Injects faults into each publish of a shared frame as if it were forwarded alone, and keeps those for which
-    /// `passes` returns true.
-    fn keep_passing(&mut self, wire: &mut Wire<'_>, shared: &mut MultiPublish) {
-        let [tenant, namespace, stream] = &shared.names;
-        shared.publishes.retain(|it| {
-            let mut message = Message::ForwardPublish(ForwardPublish {
-                correlation: it.correlation,
-                shard: ShardRef {
-                    tenant: tenant.clone(),
-                    namespace: namespace.clone(),
-                    stream: stream.clone(),
-                    shard: it.shard,
-                    generation: it.generation,
-                },
-                ack: AckMode::OnCommit,
-                payloads: it.payloads.clone(),
-                credential: Some(shared.credential.clone()),
-            });
-            let frame = encoded(&message);
-            self.passes(wire, &mut message, &frame)
-        });
-    }
-
-    fn on_multi_publish(&mut self, mut wire: Wire<'_>, mut shared: MultiPublish) {
-        self.keep_passing(&mut wire, &mut shared);
-        if !shared.publishes.is_empty() {
-            wire.send_extension(Extension::MultiPublish(shared.clone()));
-            forge_shared(&mut wire, shared);
-        }
-    }
-
-    /// A run that loses all its publishes is still sent, because it may carry a credential.
-    fn on_handle_publish(&mut self, mut wire: Wire<'_>, mut frame: HandlePublish) {
-        let table = self
-            .seen
-            .credentials
-            .entry((wire.conn.0, wire.stream))
-            .or_default();
-        let mut runs = table
-            .resolve(frame.clone())
-            .expect("I41: an unreadable request");
-        for (run, sent) in runs.iter_mut().zip(&mut frame.runs) {
-            wire.env
-                .judge
-                .count("publishes_by_handle", run.publishes.len() as u64);
-            self.keep_passing(&mut wire, run);
-            sent.publishes.clone_from(&run.publishes);
-        }
-        wire.send_extension(Extension::HandlePublish(frame));
-        if let Some(run) = runs.into_iter().find(|run| !run.publishes.is_empty()) {
-            forge_shared(&mut wire, run);
+    /// Shows an attempt to the checkers. `records` are those that it carries.
+    pub(super) fn note_attempt<'a>(
+        &mut self,
+        wire: &mut Wire<'_>,
+        generation: Generation,
+        records: impl IntoIterator<Item = &'a [u8]>,
+    ) {
+        let env = &mut *wire.env;
+        let marks = records.into_iter().filter_map(RecordMark::read);
+        for id in marks.filter(|it| it.place == 0).map(|it| it.request) {
+            let node = env.catalog.nodes[wire.to].clone();
+            let target = Target { node, generation };
+            if self.targets.insert(id, target.clone()).as_ref() != Some(&target) {
+                env.judge.on_redirect(id, &env.catalog, &target);
+            }
+            env.judge.on_send(id);
+            env.judge.on_transmit(id, wire.to, generation.0);
         }
     }
 
@@ -228,17 +200,8 @@ impl Core {
             Message::CacheOp(m) => (&m.shard, &mut m.credential, vec![&m.value[..]]),
             _ => return true,
         };
-        let (generation, env) = (shard.generation, &mut *wire.env);
-        let marks = records.into_iter().filter_map(RecordMark::read);
-        for id in marks.filter(|it| it.place == 0).map(|it| it.request) {
-            let node = env.catalog.nodes[wire.to].clone();
-            let target = Target { node, generation };
-            if self.targets.insert(id, target.clone()).as_ref() != Some(&target) {
-                env.judge.on_redirect(id, &env.catalog, &target);
-            }
-            env.judge.on_send(id);
-            env.judge.on_transmit(id, wire.to, generation.0);
-        }
+        let generation = shard.generation;
+        self.note_attempt(wire, generation, records);
         if wire.is_legacy() {
             // Make the receiver act like an old release, which knows no message kind with a credential and checks no
             // tokens: change a forward with a credential to an unknown kind, and add a valid credential to a forward
@@ -251,18 +214,15 @@ impl Core {
             );
             return false;
         }
-        if wire
-            .env
-            .injects(Fault::Shedding, wire.env.plan.shed_per_mille)
-        {
+        if wire.sheds() {
             let shed = refusal(kind, correlation, PeerCode::Overload, Offset(0), "shedding");
             wire.answer(encoded(&shed));
             return false;
         }
-        if wire.env.injects(Fault::FalseRedirect, 8) {
+        if let Some(node_id) = wire.false_owner() {
             wire.answer(encoded(&Message::NotLeader(NotLeader {
                 correlation,
-                node_id: Text::from(&wire.env.catalog.nodes[(wire.to + 1) % wire.env.plan.nodes]),
+                node_id,
                 advertise_addr: Text::shortened(""),
                 generation,
             })));
@@ -449,7 +409,7 @@ fn false_refusal(env: &mut Env, log: SimLog, first: &[u8]) -> Option<PeerCode> {
     env.injects(Fault::FalseRefusal, per_mille).then_some(code)
 }
 
-fn encoded(message: &Message) -> Bytes {
+pub(super) fn encoded(message: &Message) -> Bytes {
     encode(message).expect("a short message fits")
 }
 
@@ -473,18 +433,7 @@ fn forge(wire: &mut Wire<'_>, message: Message) {
     }
 }
 
-/// The same for a shared frame.
-fn forge_shared(wire: &mut Wire<'_>, mut shared: MultiPublish) {
-    if wire.forges() {
-        shared.credential = Credential::new(token(false)).expect("it fits");
-        for publish in &mut shared.publishes {
-            (publish.correlation, publish.payloads) = (UNAWAITED, forged_records());
-        }
-        wire.send_extension(Extension::MultiPublish(shared));
-    }
-}
-
-fn forged_records() -> Payloads {
+pub(super) fn forged_records() -> Payloads {
     batch([b"no owner\0\0\0\0".to_vec()])
 }
 

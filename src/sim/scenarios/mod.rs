@@ -45,6 +45,7 @@ mod overload;
 mod promises;
 mod replication;
 mod reuse;
+mod runs;
 mod script;
 mod stalls;
 mod traffic;
@@ -63,6 +64,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
         .chain(overload::ALL)
         .chain(promises::ALL)
         .chain(reuse::ALL)
+        .chain(runs::ALL)
         .chain(stalls::ALL)
         .chain(trims::ALL)
         .chain(deposed::ALL)

@@ -35,6 +35,8 @@ pub(crate) struct Wiretap {
     rules: BTreeMap<(usize, SimLog, bool), Tamper>,
     /// The number of replication requests that leaders have sent.
     pub requests: u64,
+    /// The token that replaces the credential of each run of publishes.
+    pub token_of_runs: Option<String>,
 }
 
 impl Wiretap {

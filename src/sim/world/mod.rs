@@ -72,6 +72,8 @@ pub struct World {
     core_changes: Option<Choices>,
     /// `None` if the run has no such drill, or has had it.
     outage_drill: Option<Choices>,
+    /// `None` unless clients write to several streams at once.
+    wide_reads: Option<Choices>,
     requests_made: u64,
     /// The number of requests sent in addition to the planned workload; they have their own range of ids.
     extra_requests_made: u64,
@@ -103,13 +105,23 @@ impl World {
         let latency_us = (0..nodes)
             .map(|_| (0..nodes).map(|_| shape.between(40, 2_000)).collect())
             .collect();
-        let catalog = first_catalog(&mut shape, &mut tenancy, nodes, plan.cores, is_on_etcd);
+        let wide_reads = Feature::WideReads.choices(seed);
+        let more_streams = if wide_reads.is_some() { 2 } else { 0 };
+        let catalog = first_catalog(&mut shape, &mut tenancy, &plan, more_streams, is_on_etcd);
         let mut world = Self::stopped(seed, is_shown, plan, random, latency_us, catalog);
         world.env.tenancy = tenancy;
+        world.wide_reads = wide_reads;
         world.core_changes = Feature::ChangesOfCores.choices(seed);
         world.outage_drill = Feature::OutageDrill.choices(seed);
         world.env.etcd.losses = Feature::AcceptedLosses.choices(seed);
         world.env.network.shares_batches = Feature::SharedBatches.is_on(seed);
+        if let Some(mut releases) = Feature::ReleasesWithoutRuns.choices(seed) {
+            world
+                .env
+                .network
+                .reads_runs
+                .fill_with(|| releases.chance(500));
+        }
         if let Some(mut hosts) = Feature::UnequalCores.choices(seed) {
             world
                 .env
@@ -215,6 +227,7 @@ impl World {
             failed: vec![false; nodes],
             core_changes: None,
             outage_drill: None,
+            wide_reads: None,
             requests_made: 0,
             extra_requests_made: 0,
             group_requests_made: 0,
@@ -340,7 +353,7 @@ impl World {
         }
     }
 
-    pub(super) fn core_input(&mut self, at: CoreAt, input: CoreInput) {
+    pub(crate) fn core_input(&mut self, at: CoreAt, input: CoreInput) {
         if self.env.incarnation[at.node] != Some(at.incarnation) {
             return;
         }
@@ -376,11 +389,12 @@ impl World {
 fn first_catalog(
     shape: &mut Choices,
     tenancy: &mut Tenancy,
-    nodes: usize,
-    cores: usize,
+    plan: &Plan,
+    more_streams: usize,
     is_on_etcd: bool,
 ) -> SimCatalog {
-    let streams = *shape.pick(&[1, 1, 1, 2, 3]) + tenancy.tenants - 1;
+    let Plan { nodes, cores, .. } = *plan;
+    let streams = *shape.pick(&[1, 1, 1, 2, 3]) + more_streams + tenancy.tenants - 1;
     let is_replicated = shape.chance(850) || is_on_etcd;
     let acknowledge = |shape: &mut Choices| match shape.chance(650) {
         true => Acknowledge::Quorum,

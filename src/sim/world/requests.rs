@@ -25,6 +25,7 @@ impl World {
             // Some clients pipeline publishes, whose order must then survive retries.
             let is_pipelined = self.env.random.workload.chance(100);
             let shard = request.shard;
+            self.widen_read(at);
             self.env.to_core(1, at, CoreInput::Request(request));
             for after_us in [2, 1_000].into_iter().filter(|_| is_pipelined) {
                 self.send_extra(shard, at, after_us);
@@ -36,6 +37,22 @@ impl World {
             .workload
             .below(2 * self.env.plan.request_gap_us);
         self.env.schedule(gap_us, Event::Request);
+    }
+
+    /// Sometimes adds publishes to any streams to what the core reads next, so that they travel as runs.
+    fn widen_read(&mut self, at: CoreAt) {
+        let is_possible =
+            self.has_bursts && self.paused[at.node].is_none() && !self.env.habits.is_idle;
+        let Some(choices) = self.wide_reads.as_mut().filter(|_| is_possible) else {
+            return;
+        };
+        let publishes = *choices.pick(&[0, 0, 0, 3, 6]);
+        // The last shard is the cache.
+        let streams = self.env.catalog.shards.len() - 1;
+        for shard in Vec::from_iter((0..publishes).map(|_| choices.index(streams))) {
+            let request = self.next_extra(shard);
+            self.nodes[at.node][at.core].send_request(&mut self.env, request);
+        }
     }
 
     pub(super) fn make_group_request(&mut self) {
@@ -113,11 +130,14 @@ impl World {
         if !self.has_bursts {
             return;
         }
-        let request = self
-            .env
-            .request_to(EXTRA_REQUESTS + self.extra_requests_made, shard);
-        self.extra_requests_made += 1;
+        let request = self.next_extra(shard);
         self.env.to_core(after_us, at, CoreInput::Request(request));
+    }
+
+    fn next_extra(&mut self, shard: usize) -> Arc<Request> {
+        let id = EXTRA_REQUESTS + self.extra_requests_made;
+        self.extra_requests_made += 1;
+        self.env.request_to(id, shard)
     }
 
     /// Builds, without sending them, extra writes to a shard: a publish for a stream, or a put and a counter add for a

@@ -5,4 +5,5 @@ mod link_order;
 mod network;
 mod outcomes;
 mod ownership;
+mod runs;
 mod shared_frames;

@@ -4,20 +4,21 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use felix_uring_protocol::catalog::{NameMap, RouteTable};
-use felix_uring_protocol::ids::Offset;
+use felix_uring_protocol::ids::{Generation, NodeId, Offset};
 use felix_uring_protocol::machines::client_code::of_refused_batch;
 use felix_uring_protocol::machines::client_session::{OwedId, RefusedFrame};
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::forward::ForwardOp;
-use felix_uring_protocol::machines::outcome::{Appended, Target};
+use felix_uring_protocol::machines::outcome::Target;
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::client::messages::RefusedReason;
 use felix_uring_protocol::wire::client::{ErrorCode, Refusal, RetryClass, ShardOwner};
 
 use super::requests::forwarded;
 use super::stream::{client_code, Stream};
 use super::Clients;
-use crate::event_loop::context::{ClientBatch, Context, Failure, StreamReply};
-use crate::event_loop::forwarding::{ForwardEnd, Stored};
+use crate::event_loop::context::{ClientBatch, Context, Failure, StoredBatch, StreamReply};
+use crate::event_loop::forwarding::ForwardEnd;
 use crate::event_loop::host::{Host, Network};
 use crate::event_loop::internal_fault::internal_fault;
 use crate::metrics::{AckOutcome, ClientCode, CoreMetrics, UnackedDrop};
@@ -39,16 +40,25 @@ struct Owners {
 }
 
 impl Owners {
-    fn of(&mut self, cx: &Context<impl Host>, target: &Target) -> &Arc<ShardOwner> {
+    #[inline]
+    fn of(
+        &mut self,
+        cx: &Context<impl Host>,
+        node: &NodeId,
+        generation: Generation,
+    ) -> &Arc<ShardOwner> {
         if std::mem::replace(&mut self.routes_version, cx.routes_version) != cx.routes_version {
             self.by_target.clear();
             self.last = None;
         }
-        self.last.take_if(|(last, _)| last != target);
+        self.last
+            .take_if(|(last, _)| last.generation != generation || last.node != *node);
         let (_, owner) = self.last.get_or_insert_with(|| {
+            let node = node.clone();
+            let target = Target { node, generation };
             let known = self.by_target.entry(target.clone());
-            let owner = known.or_insert_with(|| Arc::new(owner_of(&cx.routes, target)));
-            (target.clone(), Arc::clone(owner))
+            let owner = known.or_insert_with(|| Arc::new(owner_of(&cx.routes, &target)));
+            (target, Arc::clone(owner))
         });
         owner
     }
@@ -64,17 +74,6 @@ fn owner_of(routes: &RouteTable, target: &Target) -> ShardOwner {
 }
 
 impl Clients {
-    /// The reply of this broker's own log.
-    pub(crate) fn handle_appended(
-        &mut self,
-        cx: &mut Context<impl Host>,
-        batch: ClientBatch,
-        result: Result<Appended, Failure>,
-    ) {
-        let result = result.map_err(|failure| failure.to_client(true));
-        self.settle_batch(cx, batch, result.map(|at| (at.first_written(), None)));
-    }
-
     /// The reply to batches of a producer, each of which has an outcome of its own.
     pub(crate) fn handle_produced(
         &mut self,
@@ -84,10 +83,12 @@ impl Clients {
     ) {
         let outcomes = match result {
             Ok(StreamReply::Produced(outcomes)) => outcomes,
-            Ok(_) => return self.handle_appended(cx, batch, Err(Failure::StorageFailed)),
-            Err(failure) => return self.handle_appended(cx, batch, Err(failure)),
+            other => {
+                let failure = other.err().unwrap_or(Failure::StorageFailed);
+                return self.handle_failed(cx, &batch, &failure.to_client(true));
+            }
         };
-        count_settled(cx, &batch);
+        count_settled(cx, batch.taken_at, batch.count(), batch.bytes);
         let stored = batch
             .publishes()
             .zip(&outcomes)
@@ -117,30 +118,57 @@ impl Clients {
         });
     }
 
-    /// Acknowledges forwarded batches. Those of one stream that are next to each other are answered together.
-    pub(crate) fn handle_stored(&mut self, cx: &mut Context<impl Host>, stored: &[Stored]) {
-        for of_stream in stored.chunk_by(|a, b| a.batch.origin == b.batch.origin) {
-            let mut bytes = 0;
-            for Stored { batch, .. } in of_stream {
-                count_settled(cx, batch);
-                count_stored(&cx.metrics, batch, AckOutcome::Forwarded);
-                bytes += batch.bytes;
-            }
-            self.respond(cx, of_stream[0].batch.origin, bytes, |stream| {
-                let mut count = 0;
-                for Stored {
-                    batch,
-                    first_offset,
-                    owner,
-                } in of_stream
-                {
-                    count += stream.acknowledge(batch, *first_offset, Some(owner));
-                }
-                stream.send_acks(count);
-            });
-        }
+    /// Acknowledges batches of one read, with one write to their stream. `owner` has stored them, if they were forwarded.
+    pub(crate) fn handle_stored(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        owner: Option<&NodeId>,
+        stored: &[StoredBatch],
+    ) {
+        let Some(StoredBatch { batch: first, .. }) = stored.first() else {
+            return;
+        };
+        let batches = stored.iter().map(|stored| &stored.batch);
+        let publishes = batches.clone().map(ClientBatch::count).sum();
+        let bytes = batches.clone().map(|batch| batch.bytes).sum();
+        let records = batches
+            .flat_map(ClientBatch::publishes)
+            .map(|publish| u64::from(publish.records));
+        let path = owner.map_or(AckOutcome::Local, |_| AckOutcome::Forwarded);
+        count_settled(cx, first.taken_at, publishes, bytes);
+        cx.metrics.publishes_acked.add(path, publishes);
+        cx.metrics.published_records.add(records.sum());
+        cx.metrics.published_bytes.add(bytes as u64);
+        self.respond(cx, first.origin, bytes, |stream| {
+            let acks = stored
+                .iter()
+                .map(|stored| stream.acknowledge(stored, owner))
+                .sum();
+            stream.send_acks(acks);
+        });
     }
 
+    pub(super) fn handle_failed(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        batch: &ClientBatch,
+        refusal: &Refusal,
+    ) {
+        count_settled(cx, batch.taken_at, batch.count(), batch.bytes);
+        for publish in batch.publishes() {
+            count_failed(&cx.metrics, publish.is_acked, refusal);
+        }
+        self.respond(cx, batch.origin, batch.bytes, |stream| {
+            for publish in batch.publishes() {
+                stream
+                    .state
+                    .session
+                    .settle(publish.owed, Err(refusal.clone()));
+            }
+        });
+    }
+
+    /// The end of a batch that was forwarded alone.
     pub(super) fn publish_forwarded(
         &mut self,
         cx: &mut Context<impl Host>,
@@ -148,52 +176,32 @@ impl Clients {
         end: ForwardEnd,
     ) {
         let result = forwarded(ForwardOp::Publish, end, |reply, owner| match reply {
-            PeerReply::Appended(at) => Some((at.first_written(), Some(owner))),
+            PeerReply::Appended(offsets) => Some((offsets.first_written(), owner)),
             _ => None,
         });
-        self.settle_batch(cx, batch, result);
-    }
-
-    /// A stored batch has its first offset, and the broker that stored it if it was forwarded.
-    fn settle_batch(
-        &mut self,
-        cx: &mut Context<impl Host>,
-        batch: ClientBatch,
-        result: Result<(Option<Offset>, Option<Target>), Refusal>,
-    ) {
-        let metrics = &cx.metrics;
-        count_settled(cx, &batch);
-        match &result {
-            Ok((_, None)) => count_stored(metrics, &batch, AckOutcome::Local),
-            Ok((_, Some(_))) => count_stored(metrics, &batch, AckOutcome::Forwarded),
-            Err(refusal) => batch
-                .publishes()
-                .for_each(|it| count_failed(metrics, it.is_acked, refusal)),
-        }
-        self.respond(cx, batch.origin, batch.bytes, |stream| match result {
-            Ok((first, owner)) => {
-                let count = stream.acknowledge(&batch, first, owner.as_ref());
-                stream.send_acks(count);
+        match result {
+            Ok((first_offset, owner)) => {
+                let stored = StoredBatch {
+                    batch,
+                    first_offset,
+                    generation: owner.generation,
+                };
+                self.handle_stored(cx, Some(&owner.node), &[stored]);
             }
-            Err(refusal) => batch
-                .publishes()
-                .for_each(|it| stream.state.session.settle(it.owed, Err(refusal.clone()))),
-        });
+            Err(refusal) => self.handle_failed(cx, &batch, &refusal),
+        }
     }
 }
 
 impl<H: Host> Stream<'_, H> {
     /// Tells each publish of a stored batch its own offset. Returns how many acks it has added for [`Self::send_acks`].
-    fn acknowledge(
-        &mut self,
-        batch: &ClientBatch,
-        mut next: Option<Offset>,
-        owner: Option<&Target>,
-    ) -> u64 {
+    #[inline]
+    fn acknowledge(&mut self, stored: &StoredBatch, owner: Option<&NodeId>) -> u64 {
         let AckScratch { frames, owners } = &mut self.shared.acks;
-        let owner = owner.map(|target| owners.of(self.cx, target));
+        let owner = owner.map(|node| owners.of(self.cx, node, stored.generation));
+        let mut next = stored.first_offset;
         let mut count = 0;
-        for publish in batch.publishes() {
+        for publish in stored.batch.publishes() {
             let first = next.filter(|_| publish.records > 0);
             next = next.map(|it| Offset(it.0.saturating_add(publish.records.into())));
             count += self
@@ -222,25 +230,14 @@ impl<H: Host> Stream<'_, H> {
     }
 }
 
-#[inline]
-fn count_stored(metrics: &CoreMetrics, batch: &ClientBatch, path: AckOutcome) {
-    let records = batch.publishes().map(|publish| u64::from(publish.records));
-    metrics
-        .publishes_acked
-        .add(path, 1 + batch.rest.len() as u64);
-    metrics.published_records.add(records.sum());
-    metrics.published_bytes.add(batch.bytes as u64);
-}
-
-#[inline]
-fn count_settled(cx: &Context<impl Host>, batch: &ClientBatch) {
+/// Counts publishes that were read at `taken_at` as answered.
+fn count_settled(cx: &Context<impl Host>, taken_at: MonoTime, publishes: u64, bytes: usize) {
     let metrics = &cx.metrics;
-    let publishes = 1 + batch.rest.len() as u64;
     metrics.publishes_in_flight.sub(publishes);
-    metrics.publish_in_flight_bytes.sub(batch.bytes as u64);
+    metrics.publish_in_flight_bytes.sub(bytes as u64);
     metrics
         .publish_ack_us
-        .record_many_us(cx.micros_since(batch.taken_at), publishes);
+        .record_many_us(cx.micros_since(taken_at), publishes);
 }
 
 pub(super) fn count_failed(metrics: &CoreMetrics, is_acked: bool, refusal: &Refusal) {

@@ -1,28 +1,33 @@
-//! Joins the small publishes that one read of a client stream holds for one shard, so that they share
-//! a forward, a message to another core and an append. Nothing waits for more to arrive.
+//! Joins the small publishes that one read of a client stream holds for one shard into a *batch*, which is one append, and
+//! hands the read's batches on together. Nothing waits for more to arrive.
 //!
-//! Invariant: the publishes of a stream to a shard leave in the order they came.
+//! Invariant: at most one batch of a shard is open, so the order of the open batches does not matter. The publishes of a
+//! stream to a shard leave in the order they came.
 
 use std::sync::Arc;
 
 use felix_uring_protocol::catalog::{RouteTable, ShardRoute, StreamRoute};
 use felix_uring_protocol::machines::client_session::Written;
-use felix_uring_protocol::machines::outcome::Target;
 use felix_uring_protocol::machines::prefetch;
 use felix_uring_protocol::machines::stream::Sequenced;
 use felix_uring_protocol::wire::client::{ProducerSequence, Refusal};
-use felix_uring_protocol::wire::internal::Payloads;
+use felix_uring_protocol::wire::internal::{Payloads, MAX_RUN_ENTRIES};
 
+use super::auth::Identity;
+use super::runs::LocalRuns;
 use super::stream::Stream;
 use super::Router;
 use crate::event_loop::context::{ClientBatch, ClientPublish, StreamOp, Waiter, Work};
-use crate::event_loop::forwarding::ForwardWork;
+use crate::event_loop::forwarding::{OpenRuns, Publish};
 use crate::event_loop::host::Host;
 
 /// Past this size, copying the records costs more than the requests that it saves.
 const MAX_JOINED_BYTES: usize = 32 << 10;
-/// Shards with an open batch; they are searched one by one.
-const MAX_OPEN: usize = 32;
+/// Shards with an open batch. All may go into one run.
+const MAX_OPEN: usize = MAX_RUN_ENTRIES / 2;
+/// How many publishes a pipelining client is likely to have in one read.
+const LIKELY_PUBLISHES: usize = 64;
+const BUCKETS: usize = 256;
 
 /// The batches of one read that can still grow.
 pub(super) struct OpenBatches<'r> {
@@ -30,15 +35,14 @@ pub(super) struct OpenBatches<'r> {
     /// The stream of the last publish, which its client is allowed to publish to.
     pub allowed: Option<&'r StreamRoute>,
     open: Vec<Batch<'r>>,
-    /// Has the [`filter_bit`] of each open batch. Over many shards it spares most publishes the search.
-    filter: u128,
+    /// For each [`bucket_of`] a shard, one more than the index of the newest open batch in it; 0 if there is none.
+    newest: [u8; BUCKETS],
 }
 
-/// The routes of a stream lie side by side, so its shards take the bits in turn.
+/// The routes of a stream lie side by side, so its shards take the buckets in turn.
 #[inline]
-fn filter_bit(shard: &ShardRoute) -> u128 {
-    let index = std::ptr::from_ref(shard).addr() / size_of::<ShardRoute>();
-    1 << (index % u128::BITS as usize)
+fn bucket_of(shard: &ShardRoute) -> usize {
+    std::ptr::from_ref(shard).addr() / size_of::<ShardRoute>() % BUCKETS
 }
 
 /// A publish that has passed its checks, with the shard that it goes to.
@@ -51,8 +55,7 @@ pub(super) struct Routed<'r> {
 /// Publishes to one shard that are joined so far.
 struct Batch<'r> {
     shard: &'r ShardRoute,
-    /// `None` if this broker serves the shard.
-    owner: Option<Target>,
+    is_forwarded: bool,
     /// Of its first publish; the others follow in sequence.
     producer: Option<ProducerSequence>,
     first: Payloads,
@@ -61,11 +64,24 @@ struct Batch<'r> {
 }
 
 impl Batch<'_> {
-    fn next_producer(&self) -> Option<ProducerSequence> {
-        self.producer.map(|first| ProducerSequence {
-            sequence: first.sequence.saturating_add(1 + self.rest.len() as u64),
+    fn takes(&self, routed: &Routed<'_>) -> bool {
+        let next_producer = self.producer.map(|first| ProducerSequence {
+            sequence: first.sequence.saturating_add(self.waiter.count()),
             ..first
-        })
+        });
+        self.waiter.bytes + routed.payloads.as_wire().len() <= MAX_JOINED_BYTES
+            && next_producer == routed.producer
+    }
+
+    fn join(&mut self, payloads: Payloads, publish: ClientPublish) {
+        self.waiter.bytes += payloads.as_wire().len();
+        // A third publish shows a client that sends much to this shard.
+        if self.rest.len() == 1 {
+            self.rest.reserve(LIKELY_PUBLISHES);
+            self.waiter.rest.reserve(LIKELY_PUBLISHES);
+        }
+        self.rest.push(payloads);
+        self.waiter.rest.push(publish);
     }
 }
 
@@ -75,13 +91,32 @@ impl<'r> OpenBatches<'r> {
             routes,
             allowed: None,
             open: Vec::new(),
-            filter: 0,
+            newest: [0; BUCKETS],
         }
+    }
+
+    #[inline]
+    fn find(&mut self, shard: &ShardRoute) -> Option<&mut Batch<'r>> {
+        let candidates = usize::from(self.newest[bucket_of(shard)]);
+        let mut newest_first = self.open[..candidates].iter_mut().rev();
+        newest_first.find(|batch| std::ptr::eq(batch.shard, shard))
+    }
+
+    #[inline]
+    fn push(&mut self, batch: Batch<'r>) {
+        // A second shard is seldom the last, and growing step by step would move the batches each time.
+        if self.open.len() == 1 {
+            self.open.reserve(LIKELY_PUBLISHES);
+        }
+        let bucket = bucket_of(batch.shard);
+        self.open.push(batch);
+        self.newest[bucket] = self.open.len() as u8;
     }
 }
 
 impl<H: Host> Stream<'_, H> {
     /// Takes a publish that has passed its checks. Returns its result if that is known at once.
+    #[inline]
     pub(super) fn add_to_batch<'r>(
         &mut self,
         router: &mut Router<'_>,
@@ -89,61 +124,36 @@ impl<H: Host> Stream<'_, H> {
         routed: Routed<'r>,
         publish: ClientPublish,
     ) -> Option<Result<Written, Refusal>> {
-        let Routed {
-            shard,
-            payloads,
-            producer,
-        } = routed;
-        let bytes = payloads.as_wire().len();
-        let open = &mut batches.open;
-        let bit = filter_bit(shard);
-        let found = if batches.filter & bit == 0 {
-            None
-        } else {
-            open.iter().position(|it| std::ptr::eq(it.shard, shard))
-        };
-        match found {
-            Some(at)
-                if open[at].waiter.bytes + bytes <= MAX_JOINED_BYTES
-                    && open[at].next_producer() == producer =>
-            {
-                let batch = &mut open[at];
-                if batch.rest.is_empty() {
-                    let likely = (MAX_JOINED_BYTES / bytes).min(64);
-                    batch.rest.reserve(likely);
-                    batch.waiter.rest.reserve(likely);
-                }
-                batch.rest.push(payloads);
-                batch.waiter.rest.push(publish);
-                batch.waiter.bytes += bytes;
+        let shard = routed.shard;
+        let bytes = routed.payloads.as_wire().len();
+        let is_full = batches.open.len() == MAX_OPEN;
+        match batches.find(shard) {
+            Some(batch) if batch.takes(&routed) => {
+                batch.join(routed.payloads, publish);
                 self.conn.in_flight_bytes += bytes;
                 return None;
             }
-            Some(at) => self.submit_batch(router, open.swap_remove(at)),
-            None if open.len() == MAX_OPEN => self.submit_batches(router, batches),
+            Some(_) => self.submit_batches(router, batches),
+            None if is_full => self.submit_batches(router, batches),
             None => {}
         }
-        let owner = match self.remote_owner(router, shard) {
+        let is_forwarded = match self.must_forward(router, shard) {
             // A producer's batch is never forwarded: only the leader takes it, and the client was told which that is.
-            Ok(_) if producer.is_some() => None,
-            // An empty batch is never forwarded: there is nothing to write anywhere.
-            Ok(Some(_)) if payloads.is_empty() => return Some(Ok(Written::default())),
-            Ok(owner) => owner,
+            Ok(must_forward) => must_forward && routed.producer.is_none(),
             Err(refusal) => return Some(Err(refusal)),
         };
+        // An empty batch is never forwarded: there is nothing to write anywhere.
+        if is_forwarded && routed.payloads.is_empty() {
+            return Some(Ok(Written::default()));
+        }
         self.conn.in_flight_bytes += bytes;
         // The id is cloned and hashed when the batch is submitted.
         prefetch(&*shard.shard_id);
-        batches.filter |= bit;
-        // A second shard is seldom the last, and growing step by step would move the batches each time.
-        if batches.open.len() == 1 {
-            batches.open.reserve(MAX_OPEN - 1);
-        }
-        batches.open.push(Batch {
+        batches.push(Batch {
             shard,
-            owner,
-            producer,
-            first: payloads,
+            is_forwarded,
+            producer: routed.producer,
+            first: routed.payloads,
             rest: Vec::new(),
             waiter: ClientBatch {
                 origin: self.id,
@@ -156,54 +166,67 @@ impl<H: Host> Stream<'_, H> {
         None
     }
 
+    /// Sends the open batches to their owners: one run for each core of this broker, and one for each other broker.
     pub(super) fn submit_batches(
         &mut self,
         router: &mut Router<'_>,
         batches: &mut OpenBatches<'_>,
     ) {
-        batches.filter = 0;
-        for batch in batches.open.drain(..) {
-            self.submit_batch(router, batch);
-        }
-    }
-
-    fn submit_batch(&mut self, router: &mut Router<'_>, batch: Batch<'_>) {
-        let Batch { shard, waiter, .. } = batch;
-        let metrics = &self.cx.metrics;
-        let joined = waiter.rest.len() as u64;
-        metrics.publishes_in_flight.add(1 + joined);
-        metrics.publish_in_flight_bytes.add(waiter.bytes as u64);
-        metrics.publishes_joined.add(joined);
-        let identity = self.state.identity.clone();
-        let identity = identity.expect("only an authenticated stream publishes");
-        let grant = || Arc::clone(&identity.grant);
-        if let Some(first) = batch.producer {
-            let batches = Sequenced {
-                producer: first.producer_id,
-                first_sequence: first.sequence,
-                batches: std::iter::once(batch.first).chain(batch.rest).collect(),
-            };
-            self.submit(
-                shard,
-                Work::Stream(StreamOp::Produce(batches), grant()),
-                Waiter::Produce(waiter),
-            );
+        if batches.open.is_empty() {
             return;
         }
-        let payloads = batch.first.followed_by(&batch.rest);
-        let behind_forwards = || router.forwards.local_target(&self.cx.me, self.id, shard);
-        match batch.owner.or_else(behind_forwards) {
-            Some(owner) => {
-                let work = ForwardWork::Publish(payloads, waiter);
-                self.forward(router, &identity, shard, owner, work);
+        let identity = self.state.identity.clone();
+        let identity = identity.expect("only an authenticated stream publishes");
+        let Router {
+            leader,
+            links,
+            forwards,
+        } = router;
+        let mut local = LocalRuns::new(batches.open.len());
+        let mut remote = OpenRuns::new(self.cx, &identity.sender, self.id, batches.open.len());
+        self.count_submitted(&batches.open);
+        batches.newest.fill(0);
+        for batch in batches.open.drain(..) {
+            if let Some(first) = batch.producer {
+                self.submit_sequenced(&identity, first, batch);
+                continue;
             }
-            None => {
-                _ = self.submit(
-                    shard,
-                    Work::Append(payloads, grant()),
-                    Waiter::Publish(waiter),
-                )
+            let publish = Publish {
+                route: batch.shard,
+                payloads: batch.first.followed_by(&batch.rest),
+                batch: batch.waiter,
+            };
+            if batch.is_forwarded
+                || forwards.must_queue(&self.cx.me, self.id, &batch.shard.shard_id)
+            {
+                forwards.publish(self.cx, links, leader, &mut remote, publish);
+            } else {
+                local.push(publish);
             }
         }
+        forwards.send_runs(self.cx, links, leader, remote);
+        self.submit_runs(&identity, local);
+    }
+
+    fn count_submitted(&self, batches: &[Batch<'_>]) {
+        let publishes: u64 = batches.iter().map(|batch| batch.waiter.count()).sum();
+        let bytes: usize = batches.iter().map(|batch| batch.waiter.bytes).sum();
+        let metrics = &self.cx.metrics;
+        metrics.publishes_in_flight.add(publishes);
+        metrics.publish_in_flight_bytes.add(bytes as u64);
+        metrics
+            .publishes_joined
+            .add(publishes - batches.len() as u64);
+    }
+
+    /// The publishes of an idempotent producer stay apart, since each has its own outcome.
+    fn submit_sequenced(&mut self, identity: &Identity, first: ProducerSequence, batch: Batch<'_>) {
+        let sequenced = Sequenced {
+            producer: first.producer_id,
+            first_sequence: first.sequence,
+            batches: std::iter::once(batch.first).chain(batch.rest).collect(),
+        };
+        let work = Work::Stream(StreamOp::Produce(sequenced), Arc::clone(&identity.grant));
+        self.submit(batch.shard, work, Waiter::Produce(batch.waiter));
     }
 }

@@ -180,27 +180,39 @@ impl<H: Host> Stream<'_, H> {
             .is_some_and(|live| live.stopping)
     }
 
+    /// Whether a request for the shard is a forward. One to this broker itself is tried again if the shard moves.
+    #[inline]
+    pub(super) fn must_forward(
+        &self,
+        router: &Router<'_>,
+        shard: &ShardRoute,
+    ) -> Result<bool, Refusal> {
+        self.check_reachable(shard)?;
+        if !shard.is_local
+            || router
+                .forwards
+                .is_unsettled(&self.cx.routes, &shard.shard_id)
+        {
+            return Ok(true);
+        }
+        let view = router.leader.view(self.cx, &self.cx.node_ids, shard);
+        match route_local(Some(view), Load::Normal, true) {
+            LocalRoute::Serve { .. } => Ok(false),
+            LocalRoute::Remote(_) => Ok(true),
+            LocalRoute::Refuse(refusal) => Err(of_route_refusal(refusal)),
+        }
+    }
+
     /// The broker to forward to; `None` if this one serves the shard.
     pub(super) fn remote_owner(
         &self,
         router: &Router<'_>,
         shard: &ShardRoute,
     ) -> Result<Option<Target>, Refusal> {
-        self.check_reachable(shard)?;
-        if shard.is_local
-            && router
-                .forwards
-                .is_unsettled(&self.cx.routes, &shard.shard_id)
-        {
-            let (node, generation) = (self.cx.me.clone(), shard.generation);
-            return Ok(Some(Target { node, generation }));
-        }
-        let view = router.leader.view(self.cx, &self.cx.node_ids, shard);
-        match route_local(Some(view), Load::Normal, true) {
-            LocalRoute::Serve { .. } => Ok(None),
-            LocalRoute::Remote(target) => Ok(Some(target)),
-            LocalRoute::Refuse(refusal) => Err(of_route_refusal(refusal)),
-        }
+        Ok(self.must_forward(router, shard)?.then(|| Target {
+            node: self.cx.node_id(shard.leader).clone(),
+            generation: shard.generation,
+        }))
     }
 
     /// Sends work to the core of this broker that owns the shard.

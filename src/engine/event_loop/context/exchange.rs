@@ -5,7 +5,8 @@
 //! waits in a backlog that cannot grow beyond the requests the other core has outstanding here. Another
 //! tenant may have filled the queue, so each of several has some places in the backlog too.
 //!
-//! Invariant INV-2: a waiter gets one reply; a request id that was used names nothing.
+//! Invariant INV-2: a waiter gets one reply, and a [run](super::runs)'s waiter one for each entry at most;
+//! a request id that was used names nothing.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use felix_uring_protocol::ids::{Generation, ShardId};
 use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::machines::shares::{Pool, Tenant};
 
-use super::{Context, CoreMessage, Failure, Reply, Request, Slots, Waiter, Work};
+use super::{Context, CoreMessage, Failure, Reply, Request, Response, Slots, Waiter, Work};
 use crate::event_loop::host::{Host, Mesh};
 
 /// Requests that wait for a full queue to another core, of all tenants together.
@@ -25,6 +26,18 @@ const BACKLOG_REQUESTS: usize = 4096;
 pub(crate) struct Ticket {
     pub core: u16,
     pub id: u64,
+    /// Set for an entry of a run that `core` is serving; `id` then names that run.
+    pub entry: Option<u8>,
+}
+
+impl Ticket {
+    pub(crate) fn new(core: u16, id: u64) -> Self {
+        Self {
+            core,
+            id,
+            entry: None,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -48,6 +61,16 @@ impl Exchange {
     }
 }
 
+/// The reply to a request that does not reach its core.
+fn refusal_of(message: &CoreMessage, failure: Failure) -> Reply {
+    if let CoreMessage::Request { request, .. } = message {
+        if let Work::Run(run) = &request.work {
+            return Ok(Response::Run(run.refusal(failure)));
+        }
+    }
+    Err(failure)
+}
+
 impl<H: Host> Context<H> {
     /// Sends a request to the core that owns its shard and returns the request id.
     pub(crate) fn request(&mut self, core: u16, request: Request, waiter: Waiter) -> u64 {
@@ -67,7 +90,10 @@ impl<H: Host> Context<H> {
                 }
                 None => {
                     self.metrics.lane_full.inc();
-                    self.reply(ticket, Err(Failure::Full(Limit::CoreQueue)));
+                    self.reply(
+                        ticket,
+                        refusal_of(&message, Failure::Full(Limit::CoreQueue)),
+                    );
                 }
             },
         }
@@ -82,10 +108,7 @@ impl<H: Host> Context<H> {
             None => return,
         }
         let request = Request::new(Arc::clone(shard), Generation(0), Work::Cancel);
-        let ticket = Ticket {
-            core: self.index,
-            id,
-        };
+        let ticket = Ticket::new(self.index, id);
         // It must arrive: a poll would claim records for nobody.
         if let Err(message) = self.send_request(core, ticket, request) {
             self.defer(core, message);
@@ -94,8 +117,10 @@ impl<H: Host> Context<H> {
 
     pub(crate) fn reply(&mut self, ticket: Ticket, reply: Reply) {
         self.writes.on_reply(ticket, reply.is_ok(), self.mono);
-        let Ticket { core, id } = ticket;
-        if core == self.index {
+        let Ticket { core, id, entry } = ticket;
+        if let Some(entry) = entry {
+            self.end_entry(id, entry, reply);
+        } else if core == self.index {
             self.exchange.replies.push_back((id, reply));
         } else if let Err(message) = self.try_send(core, CoreMessage::Reply { id, reply }) {
             self.defer(core, message);
@@ -105,18 +130,11 @@ impl<H: Host> Context<H> {
     /// Enters a waiter in the ticket table.
     pub(crate) fn ticket(&mut self, waiter: Waiter) -> Ticket {
         self.exchange.reads += usize::from(waiter.is_read());
-        let (core, id) = (self.index, self.exchange.waiters.insert(waiter));
-        Ticket { core, id }
+        Ticket::new(self.index, self.exchange.waiters.insert(waiter))
     }
 
     pub(crate) fn waiter(&self, id: u64) -> Option<&Waiter> {
         self.exchange.waiters.get(id)
-    }
-
-    pub(super) fn prefetch_waiter(&self, ticket: Ticket) {
-        if ticket.core == self.index {
-            self.exchange.waiters.prefetch(ticket.id);
-        }
     }
 
     pub(crate) fn take_waiter(&mut self, id: u64) -> Option<Waiter> {

@@ -26,6 +26,7 @@ use storage_uring::ReadBatch;
 
 use super::event_run::EventRun;
 use super::former;
+use super::runs::{Run, RunReply};
 use crate::transport::{EndpointId, StrayDatagram};
 
 /// Core to core. A core counts a deprecated variant as an internal fault and drops it.
@@ -138,6 +139,8 @@ impl GroupWork {
 pub enum Work {
     /// With who has published it.
     Append(Payloads, Arc<Grant>),
+    /// Appends to any shards of the core. It gets one reply or more, each a [`Response::Run`].
+    Run(Run),
     Stream(StreamOp, Arc<Grant>),
     Read(ReadRequest),
     Watch(WatchRead),
@@ -179,7 +182,7 @@ impl Work {
     /// Whether it is a client's write to a stream or cache.
     pub(crate) fn is_client_write(&self) -> bool {
         match self {
-            Self::Append(..) => true,
+            Self::Append(..) | Self::Run(_) => true,
             Self::Stream(op, _) => !matches!(op, StreamOp::State { .. }),
             Self::Cache(request, _) => request.forward_op().is_write(),
             _ => false,
@@ -198,6 +201,7 @@ impl Work {
     pub(crate) fn held_bytes(&self) -> usize {
         match self {
             Self::Append(payloads, _) => payloads.as_wire().len(),
+            Self::Run(run) => run.held_bytes(),
             Self::Stream(op, _) => op.held_bytes(),
             Self::Cache(op, _) | Self::GroupWrite(_, op) => op.held_bytes(),
             Self::Read(_)
@@ -354,6 +358,7 @@ pub(crate) type Failure = CacheFailure;
 
 pub enum Response {
     Appended(Appended),
+    Run(RunReply),
     Read(Read),
     Cache(CacheReply),
     Group(Result<GroupReply, GroupRefusal>),

@@ -14,6 +14,7 @@ mod held;
 mod message;
 mod meters;
 mod retention;
+mod runs;
 mod slots;
 mod storage;
 mod streams;
@@ -26,7 +27,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use felix_uring_protocol::auth::Verifier;
-use felix_uring_protocol::catalog::{Catalog, Consistency, RouteTable};
+use felix_uring_protocol::catalog::{Catalog, Consistency, NodeIdx, RouteTable};
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_protocol::machines::MonoTime;
 
@@ -47,6 +48,7 @@ pub(super) use message::{
 pub(super) use meters::{Admission, Meter, Throttled};
 pub use retention::shard_of;
 pub(super) use retention::{follower_bound, key_of_stream};
+pub(super) use runs::{EndedEntry, Entry, Run, RunReply, FULL_RUN_BYTES};
 pub(super) use slots::{slot_of, Slots};
 pub(super) use storage::{
     clip, log_name, BackupRead, Fetch, ReadResult, Reader, StreamWrite, Writer,
@@ -95,6 +97,7 @@ pub struct Context<H: Host> {
     held: held::Held,
     io: storage::LogIo,
     retention: retention::State,
+    runs: runs::Runs,
 }
 
 /// Each forward clones its target's id. With the catalog's own ids, all cores would contend for one reference count.
@@ -144,6 +147,7 @@ impl<H: Host> Context<H> {
             wall_us: host.wall_us(),
             agreed: agreement::Agreed::new(setup.agreement, now, host.wall_us()),
             retention: retention::State::default(),
+            runs: runs::Runs::default(),
             timers: timers::Timers::default(),
             meters: meters::Meters::default(),
             read_again: Vec::new(),
@@ -191,6 +195,12 @@ impl<H: Host> Context<H> {
         self.tenants.add(catalog);
         self.reset_retention(&earlier);
         earlier
+    }
+
+    /// The id of a broker of the present routes.
+    #[inline]
+    pub(super) fn node_id(&self, node: NodeIdx) -> &NodeId {
+        &self.node_ids[usize::from(node.0)]
     }
 
     /// The core of any shard, also of one without a route.

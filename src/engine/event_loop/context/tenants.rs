@@ -159,7 +159,7 @@ impl<H: Host> Context<H> {
             }
             work => work.is_client_write(),
         };
-        // The appends that one read has brought are timed together, which saves reading the clock for each.
+        // The lone appends that one read of a peer has brought are timed together, which saves reading the clock for each.
         let is_timed = matches!(request.work, Work::Append(..))
             && self
                 .tenants

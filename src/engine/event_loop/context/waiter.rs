@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use felix_uring_protocol::ids::{CorrelationId, Offset, ShardId};
+use felix_uring_protocol::ids::{CorrelationId, Generation, Offset, ShardId};
 use felix_uring_protocol::machines::cache::watch::WatchFilter;
 use felix_uring_protocol::machines::cache::CacheRequest;
 use felix_uring_protocol::machines::client_session::{OwedId, Requested};
@@ -20,7 +20,10 @@ use super::{GroupWork, Room};
 use crate::transport::{ConnId, StreamId};
 
 pub(crate) enum Waiter {
-    Publish(ClientBatch),
+    /// A client's run with this token.
+    Run(u64),
+    /// One core's part of the peer's run with this token.
+    PeerRun(u64),
     /// Of an idempotent producer.
     Produce(ClientBatch),
     Query(Box<ClientQuery>),
@@ -83,6 +86,19 @@ impl ClientBatch {
     pub(crate) fn publishes(&self) -> impl Iterator<Item = &ClientPublish> {
         std::iter::once(&self.first).chain(&self.rest)
     }
+
+    /// The number of its publishes.
+    pub(crate) fn count(&self) -> u64 {
+        1 + self.rest.len() as u64
+    }
+}
+
+pub(crate) struct StoredBatch {
+    pub batch: ClientBatch,
+    /// `None` if it has no record.
+    pub first_offset: Option<Offset>,
+    /// Of its shard, which the ack of a forwarded publish names.
+    pub generation: Generation,
 }
 
 pub(crate) struct ClientPublish {

@@ -8,7 +8,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::machines::admission::{Path, EXPIRY_PERIOD};
+use felix_uring_protocol::ids::{NodeId, ShardId};
+use felix_uring_protocol::machines::admission::{Path, Permit, EXPIRY_PERIOD};
 use felix_uring_protocol::machines::outcome::Target;
 use felix_uring_protocol::machines::MonoTime;
 
@@ -27,6 +28,9 @@ pub(super) struct Unsent {
     pub body: ForwardBody,
     pub since: MonoTime,
 }
+
+/// A write may be sent. Small ones mostly need no permit.
+pub(super) struct Admitted(pub Option<Permit>);
 
 impl Unsent {
     fn bytes(&self) -> usize {
@@ -52,25 +56,52 @@ impl Forwards {
         leader: &mut Leader,
         forward: Unsent,
     ) {
-        let bytes = forward.bytes();
-        if !forward.body.op().is_write() || self.admission.try_pass(bytes) {
-            return self.begin(cx, links, leader, forward, None);
+        let admitted = if forward.body.op().is_write() {
+            self.try_admit(
+                cx,
+                &forward.body.shard_id,
+                &forward.target.node,
+                forward.bytes(),
+            )
+        } else {
+            Some(Admitted(None))
+        };
+        match admitted {
+            Some(Admitted(permit)) => self.begin(cx, links, leader, forward, permit),
+            None => self.wait_for_room(cx, forward),
         }
-        let shard = &forward.body.shard_id;
+    }
+
+    /// `None` if the window of the shard's owner is full, or earlier writes to the shard wait for it.
+    #[inline]
+    pub(super) fn try_admit(
+        &mut self,
+        cx: &Context<impl Host>,
+        shard: &Arc<ShardId>,
+        owner: &NodeId,
+        bytes: usize,
+    ) -> Option<Admitted> {
+        if self.admission.try_pass(bytes) {
+            return Some(Admitted(None));
+        }
         if self.admission.needs_path(shard) {
             let path = Path {
                 tenant: cx.tenant(&shard.tenant),
-                brokers: vec![forward.target.node.clone()],
+                brokers: vec![owner.clone()],
                 // One more step than at the owner. The surplus then waits here, where it costs the owner nothing.
                 goal: cx.write_goal_of(shard) + cx.settings.write_goal(),
                 first_windows: FIRST_WINDOWS,
             };
             self.admission.set_path(shard, path);
         }
-        if !self.admission.holds(shard) && self.admission.has_room(shard) {
-            let permit = self.admission.admit(shard, bytes, cx.mono);
-            return self.begin(cx, links, leader, forward, Some(permit));
-        }
+        let has_room = !self.admission.holds(shard) && self.admission.has_room(shard);
+        has_room.then(|| Admitted(Some(self.admission.admit(shard, bytes, cx.mono))))
+    }
+
+    /// Queues or refuses a write that [`Self::try_admit`] has not admitted.
+    pub(super) fn wait_for_room(&mut self, cx: &mut Context<impl Host>, forward: Unsent) {
+        let shard = &forward.body.shard_id;
+        let bytes = forward.bytes();
         let cap = cx.cap(cx.settings.link_limits.in_flight_bytes as usize);
         if self.admission.is_full(shard, cap, cx.mono) {
             return self.shed(cx, forward, ForwardFailure::QueueFull);
@@ -133,7 +164,6 @@ impl Forwards {
     fn shed(&mut self, cx: &Context<impl Host>, forward: Unsent, failure: ForwardFailure) {
         let end = Err(failure);
         counts::count_end(&cx.metrics, &forward.body, &end);
-        cx.metrics.forwards_in_flight.sub(forward.body.requests());
         self.finished.push_back((forward.body.work, end));
     }
 }

@@ -79,7 +79,7 @@ impl ForwardBody {
     /// The requests of its client that it carries, which is what the metrics count.
     pub(super) fn requests(&self) -> u64 {
         match &self.work {
-            ForwardWork::Publish(_, batch) => 1 + batch.rest.len() as u64,
+            ForwardWork::Publish(_, batch) => batch.count(),
             ForwardWork::Cache(..) => 1,
         }
     }

@@ -34,6 +34,7 @@ pub(super) fn count_attempt(
 
 pub(super) fn count_end(metrics: &CoreMetrics, body: &ForwardBody, end: &ForwardEnd) {
     let requests = body.requests();
+    metrics.forwards_in_flight.sub(requests);
     let Err(failure) = end else {
         return metrics.forwards_acked.add(requests);
     };

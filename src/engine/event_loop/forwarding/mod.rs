@@ -1,8 +1,8 @@
 //! Requests for shards of other brokers, from start to outcome.
 //!
-//! A forward passes [`admission`], joins the [`order`] of its client stream and shard, and is written to its owner's
-//! link as a [`Pending`] one. Nearly all end in [`stored`], with the owner's first answer. Only after a failed attempt
-//! does a forward get a machine, which picks the next target and decides about retries.
+//! A forward passes [`admission`] and joins the [`order`] of its client stream and shard. Small publishes then travel in a
+//! [`run`]. Any other forward, and an entry of a run that was not stored, is a [`Pending`] one with a frame of its own. Only
+//! after a failed attempt does it get a machine, which picks the next target and decides about retries.
 //!
 //! Invariant INV-4: a forwarded request is answered from the owner's answer and from nothing else.
 
@@ -12,12 +12,12 @@ mod counts;
 mod end;
 mod order;
 mod pending;
-mod stored;
+mod run;
 
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
-use felix_uring_protocol::catalog::{NameSet, RouteTable, ShardRoute};
+use felix_uring_protocol::catalog::{NameSet, RouteTable};
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_protocol::machines::admission::{Admission, Permit};
 use felix_uring_protocol::machines::cache::CacheReply;
@@ -31,7 +31,7 @@ use felix_uring_protocol::machines::peer::Placed;
 
 use super::context::{Alarm, Context, Failure, Reply, Response, Slots, Timer};
 use super::host::Host;
-use super::links::{ForwardEvent, LinkId, Links, Publish};
+use super::links::{ForwardEvent, LinkId, Links};
 use super::replication::Leader;
 use crate::transport::{ConnId, StreamId};
 use admission::Unsent;
@@ -40,23 +40,15 @@ use pending::Pending;
 
 pub(super) use body::{ForwardBody, ForwardWork, Sender};
 pub(super) use end::{Done, ForwardEnd, ForwardFailure};
-pub(super) use stored::Stored;
-
-/// Whether the owner has carried out a forward that has ended.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Applied {
-    Yes,
-    No,
-    Maybe,
-}
+pub(super) use run::{OpenRuns, Publish};
 
 pub(super) struct Forwards {
     admission: Admission<Unsent>,
     alarm: Alarm,
     pending: Slots<Pending>,
+    runs: Slots<run::SentRun>,
     orders: ForwardOrders,
     finished: VecDeque<(ForwardWork, ForwardEnd)>,
-    stored: stored::Buffers,
     /// Rounds of housekeeping until the shards that were opening at the last catalog count as open.
     opening_rounds: u8,
     /// Owners that have refused kind 34 since the last housekeeping.
@@ -71,9 +63,9 @@ impl Forwards {
             admission: Admission::new(cx.limits.first_window_bytes),
             alarm: Alarm::default(),
             pending: Slots::default(),
+            runs: Slots::default(),
             orders: ForwardOrders::default(),
             finished: VecDeque::new(),
-            stored: stored::Buffers::default(),
             opening_rounds: 0,
             unversioned: NameSet::default(),
             scratch: BytesMut::with_capacity(64 << 10),
@@ -82,7 +74,8 @@ impl Forwards {
 
     /// Forwards whose outcome has not been polled.
     pub(super) fn len(&self) -> usize {
-        self.admission.waiting() + self.pending.len() + self.finished.len()
+        let in_runs: usize = self.runs.values().map(run::SentRun::unanswered).sum();
+        self.admission.waiting() + in_runs + self.pending.len() + self.finished.len()
     }
 
     #[inline]
@@ -117,32 +110,17 @@ impl Forwards {
         forward: Unsent,
         permit: Option<Permit>,
     ) {
-        let Unsent {
-            target,
-            body,
-            since,
-        } = forward;
         let id = self.pending.next_token();
-        let (chain, turn) = match body.work {
+        let (chain, turn) = match forward.body.work {
             ForwardWork::Publish(..) => {
-                let key = OrderKey::new(body.origin, &body.shard_id);
-                let (chain, turn) = self.orders.begin(key, id, &target.node);
+                let key = OrderKey::new(forward.body.origin, &forward.body.shard_id);
+                let (chain, turn) = self.orders.begin(key, id, &forward.target.node);
                 (Some(chain), turn)
             }
             ForwardWork::Cache(..) => (None, Turn::Send),
         };
-        self.pending.insert(Pending {
-            machine: None,
-            body,
-            target,
-            sent_at: cx.mono,
-            begun_at: cx.mono,
-            since,
-            permit: permit.map(Box::new),
-            held: None,
-            chain,
-            place: None,
-        });
+        self.pending
+            .insert(Pending::new(forward, cx.mono, permit.map(Box::new), chain));
         self.attempt(cx, links, id, ForwardKind::Authorized, turn);
         // At once: the next publish of the chain must see which stream this one took.
         if links.has_work() || self.orders.has_changed() {
@@ -150,21 +128,17 @@ impl Forwards {
         }
     }
 
-    /// This broker as the target of a publish to its own shard, if the publish must queue behind
-    /// forwards from before the shard moved here.
-    pub(super) fn local_target(
+    /// Whether a publish to this broker's own shard must queue behind forwards from before the shard moved here.
+    #[inline]
+    pub(super) fn must_queue(
         &mut self,
         me: &NodeId,
         origin: (ConnId, StreamId),
-        shard: &ShardRoute,
-    ) -> Option<Target> {
-        let key = || OrderKey::new(origin, &shard.shard_id);
-        let must_queue = self.admission.holds(&shard.shard_id)
-            || (self.pending.len() > 0 && !self.orders.try_bypass(&key(), me));
-        must_queue.then(|| Target {
-            node: me.clone(),
-            generation: shard.generation,
-        })
+        shard: &ShardId,
+    ) -> bool {
+        self.admission.holds(shard)
+            || (!self.orders.is_empty()
+                && !self.orders.try_bypass(&OrderKey::new(origin, shard), me))
     }
 
     /// Whether requests for this broker's own shard should be forwards too, which are tried again.
@@ -263,6 +237,7 @@ impl Forwards {
     ) {
         match event {
             ForwardEvent::Done(kind, result) => self.handle_result(cx, links, id, kind, result),
+            ForwardEvent::RunEnded(result) => self.end_run(cx, links, id, result),
             ForwardEvent::Transmit(link, placed) => self.write(cx, links, id, link, placed),
         }
     }
@@ -293,19 +268,6 @@ impl Forwards {
         if let Some(chain) = *chain {
             self.orders.note_slot(chain, stream);
         }
-        if let (ForwardWork::Publish(payloads, _), ForwardKind::Authorized) = (&body.work, kind) {
-            let publish = Publish {
-                correlation,
-                shard: &body.shard_id,
-                generation: target.generation,
-                credential: &body.sender.credential,
-                payloads,
-            };
-            if links.write_shared(cx, link, stream, &publish) {
-                cx.metrics.forwards_shared.add(body.requests());
-                return cx.metrics.forwards_sent.add(body.requests());
-            }
-        }
         let frame = body.frame(&mut self.scratch, correlation, target, kind);
         match &frame {
             Ok(_) => cx.metrics.forwards_sent.add(body.requests()),
@@ -314,6 +276,11 @@ impl Forwards {
             }
         }
         links.write(cx, link, stream, correlation, frame.ok());
+        if let (ForwardWork::Publish(payloads, _), ForwardKind::Authorized) = (&body.work, kind) {
+            if payloads.as_wire().len() <= run::MAX_ENTRY_BYTES {
+                links.ask_about_runs(cx, link, stream, &body.sender.credential);
+            }
+        }
     }
 
     /// The reply to an attempt at this broker, which is treated like a peer's.
@@ -420,32 +387,20 @@ impl Forwards {
         self.finish(cx, id, Err(failure));
     }
 
+    /// Takes a forward out of its window and its chain, and queues its end for its client.
     fn finish(&mut self, cx: &Context<impl Host>, id: u64, end: ForwardEnd) {
-        let applied = match end {
-            Ok(_) => Applied::Yes,
-            Err(ForwardFailure::Indeterminate(_)) => Applied::Maybe,
-            Err(_) => Applied::No,
-        };
-        let Some(pending) = self.remove(cx, id, applied) else {
+        let Some(pending) = self.pending.remove(id) else {
             return;
         };
+        if let Some(permit) = pending.permit {
+            self.admission.release(*permit, end.is_ok(), cx.mono);
+        }
+        if let Some(chain) = pending.chain {
+            let may_be_applied = matches!(end, Ok(_) | Err(ForwardFailure::Indeterminate(_)));
+            self.orders.on_finished(chain, id, may_be_applied);
+        }
         counts::count_end(&cx.metrics, &pending.body, &end);
         self.finished.push_back((pending.body.work, end));
-    }
-
-    /// Takes a forward that has ended out of its window and its chain.
-    #[inline(always)]
-    fn remove(&mut self, cx: &Context<impl Host>, id: u64, applied: Applied) -> Option<Pending> {
-        let pending = self.pending.get_mut(id)?;
-        if let Some(permit) = pending.permit.take() {
-            self.admission
-                .release(*permit, applied == Applied::Yes, cx.mono);
-        }
-        cx.metrics.forwards_in_flight.sub(pending.body.requests());
-        if let Some(chain) = pending.chain {
-            self.orders.on_finished(chain, id, applied != Applied::No);
-        }
-        self.pending.remove(id)
     }
 
     pub(super) fn handle_timer(&mut self, cx: &mut Context<impl Host>, links: &mut Links, id: u64) {

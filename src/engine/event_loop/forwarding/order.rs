@@ -8,7 +8,6 @@ use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_protocol::machines::forward_order::{OrderChain, Turn};
 use felix_uring_protocol::machines::peer::StreamSlot;
-use felix_uring_protocol::machines::prefetch;
 
 use crate::transport::{ConnId, StreamId};
 
@@ -32,6 +31,25 @@ impl OrderKey {
 /// A chain's place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ChainId(u32);
+
+/// Where an entry of a run stands in its chain.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct EntryPlace {
+    chain: ChainId,
+    /// Tells it from the other entries in flight.
+    serial: u32,
+}
+
+impl EntryPlace {
+    fn token(self) -> u64 {
+        token_of_entry(self.serial)
+    }
+}
+
+/// No forward has such a token, whose lower half would be the index of its slot.
+fn token_of_entry(serial: u32) -> u64 {
+    u64::from(serial) << u32::BITS | u64::from(u32::MAX)
+}
 
 /// The first attempt of a forward that is alone in its chain.
 #[derive(Debug, Clone, Copy)]
@@ -68,6 +86,7 @@ pub(super) struct ForwardOrders {
     free: Vec<ChainId>,
     /// Chains that may have something to release.
     changed: Vec<ChainId>,
+    next_serial: u32,
 }
 
 impl ForwardOrders {
@@ -75,15 +94,59 @@ impl ForwardOrders {
     #[inline]
     pub(super) fn begin(&mut self, key: OrderKey, token: u64, to: &NodeId) -> (ChainId, Turn) {
         let way = to.digest();
+        let (id, is_new) = self.find_or_start(key, Lone { token, way });
+        if is_new {
+            return (id, Turn::Send);
+        }
+        (id, self.chain(id).order().begin(token, way))
+    }
+
+    /// The same for an entry of a run, which cannot be held: `None` if it would have to be. It has to travel on the
+    /// returned stream, which is `usual` unless others of its chain are in flight on another.
+    #[inline]
+    pub(super) fn try_begin_entry(
+        &mut self,
+        key: OrderKey,
+        to: &NodeId,
+        usual: StreamSlot,
+    ) -> Option<(EntryPlace, StreamSlot)> {
+        let serial = self.next_serial;
+        self.next_serial = serial.wrapping_add(1);
+        let token = token_of_entry(serial);
+        let way = to.digest();
+        let (chain, is_new) = self.find_or_start(key, Lone { token, way });
+        if !is_new {
+            let order = self.chain(chain).order();
+            if !order.is_open_to(way) {
+                return None;
+            }
+            order.begin(token, way);
+        }
+        let stream = self.pin(chain, token).unwrap_or(usual);
+        self.note_slot(chain, stream);
+        Some((EntryPlace { chain, serial }, stream))
+    }
+
+    #[inline]
+    pub(super) fn on_entry_stored(&mut self, entry: EntryPlace) {
+        self.on_finished(entry.chain, entry.token(), true);
+    }
+
+    /// Gives the place of an entry to the forward with this token.
+    pub(super) fn rename_entry(&mut self, entry: EntryPlace, token: u64) -> ChainId {
+        self.chain(entry.chain).order().rename(entry.token(), token);
+        entry.chain
+    }
+
+    /// The chain of `key`, and whether it is new. A new one has `first` in it.
+    #[inline]
+    fn find_or_start(&mut self, key: OrderKey, first: Lone) -> (ChainId, bool) {
         let vacant = match self.by_key.entry(key) {
             Entry::Vacant(vacant) => vacant,
-            Entry::Occupied(known) => {
-                let id = *known.get();
-                return (id, self.chain(id).order().begin(token, way));
-            }
+            Entry::Occupied(known) => return (*known.get(), false),
         };
         let id = *vacant.insert(self.free.pop().unwrap_or(ChainId(self.chains.len() as u32)));
-        let lone = Some(Lone { token, way });
+        let lone = Some(first);
         match self.chains.get_mut(id.0 as usize) {
             Some(chain) => {
                 chain.key = key;
@@ -96,7 +159,7 @@ impl ForwardOrders {
                 slot: None,
             }),
         }
-        (id, Turn::Send)
+        (id, true)
     }
 
     #[inline]
@@ -104,9 +167,8 @@ impl ForwardOrders {
         &mut self.chains[id.0 as usize]
     }
 
-    #[inline]
-    pub(super) fn prefetch(&self, id: ChainId) {
-        prefetch(&self.chains[id.0 as usize]);
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_key.is_empty()
     }
 
     /// See [`OrderChain::try_bypass`].

@@ -1,6 +1,5 @@
 //! One forward in flight, and how an attempt of it is handed to a link or to this broker.
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use felix_uring_protocol::machines::admission::Permit;
@@ -10,11 +9,13 @@ use felix_uring_protocol::machines::outcome::{ForwardKind, NotSentCause, Target}
 use felix_uring_protocol::machines::peer::{self, Placed, StreamSlot, Streams};
 use felix_uring_protocol::machines::MonoTime;
 
+use super::admission::Unsent;
 use super::order::{ChainId, ForwardOrders};
 use super::{ForwardBody, ForwardWork};
 use crate::event_loop::context::{Context, Request, Waiter, Work};
 use crate::event_loop::host::Host;
 use crate::event_loop::links::{LinkId, LinkPlace, Links, Requester};
+use crate::transport::{ConnId, StreamId};
 
 /// A forward from its first attempt to its outcome.
 pub(super) struct Pending {
@@ -37,7 +38,39 @@ pub(super) struct Pending {
     pub place: Option<LinkPlace>,
 }
 
+/// The link's stream for requests of `bytes` from this client stream, whatever the load of the link's streams.
+pub(super) fn stream_of_origin(
+    cx: &Context<impl Host>,
+    (conn, stream): (ConnId, StreamId),
+    bytes: u32,
+) -> StreamSlot {
+    let limits = &cx.settings.link_limits;
+    let streams = Streams::new(limits.streams, limits.large_request_bytes);
+    streams.by_key(bytes, u64::from(conn.index) + stream.index())
+}
+
 impl Pending {
+    /// A forward whose first attempt begins `now`.
+    pub(super) fn new(
+        forward: Unsent,
+        now: MonoTime,
+        permit: Option<Box<Permit>>,
+        chain: Option<ChainId>,
+    ) -> Self {
+        Self {
+            machine: None,
+            body: forward.body,
+            target: forward.target,
+            sent_at: now,
+            begun_at: now,
+            since: forward.since,
+            permit,
+            held: None,
+            chain,
+            place: None,
+        }
+    }
+
     /// The machine, in the state in which it would be had it made the first attempt.
     pub(super) fn machine(&mut self, cx: &Context<impl Host>) -> &mut Forward {
         self.machine.get_or_insert_with(|| {
@@ -117,10 +150,11 @@ impl Pending {
         if !must_choose && answer_bytes.is_none() {
             return None;
         }
-        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(self.body.origin);
-        let limits = &cx.settings.link_limits;
-        let streams = Streams::new(limits.streams, limits.large_request_bytes);
-        Some(streams.by_key(answer_bytes.unwrap_or(bytes), hash))
+        Some(stream_of_origin(
+            cx,
+            self.body.origin,
+            answer_bytes.unwrap_or(bytes),
+        ))
     }
 
     /// A redirect named this broker: the request goes through its own ownership check.

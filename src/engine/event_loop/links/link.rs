@@ -1,19 +1,22 @@
 //! One link: its address, its connection, and the bytes on its streams.
 
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
 use felix_uring_protocol::ids::{CorrelationId, NodeId};
 use felix_uring_protocol::machines::convert::{decode_answer, BadAnswer, PeerReply};
 use felix_uring_protocol::machines::handshake::CloseCause;
-use felix_uring_protocol::machines::outcome::Appended;
+use felix_uring_protocol::machines::outcome::{Appended, SendResult};
 use felix_uring_protocol::machines::peer::{
-    Answer, ConnectionEpoch, LinkClose, LinkPhase, PeerLink, StreamSlot, ALL_STREAMS, MAX_STREAMS,
+    Answer, ConnectionEpoch, LinkClose, LinkPhase, PeerLink, StreamSlot, ALL_STREAMS,
 };
-use felix_uring_protocol::wire::internal::{encode, FrameReader, Hello, Message, Text};
+use felix_uring_protocol::wire::internal::{
+    encode, CredentialHandles, Extension, ExtensionKind, Frame, FrameReader, Hello, Message,
+    RunAnswer, Text,
+};
 
 use super::liveness::Liveness;
-use super::multi_publish::{OpenFrame, Support};
 use super::places::{with_own_requests, Places};
 use super::report::{close_cause, closed_by_us, LinkErrors};
 use super::Requester;
@@ -22,6 +25,29 @@ use crate::event_loop::host::{Host, Network};
 use crate::event_loop::internal_fault::internal_fault;
 use crate::metrics::{ConnectionRole, FrameFault};
 use crate::transport::{CloseReason, ConnId, ReadEnd, StreamId};
+
+/// About the size of a probe, for the link's bound on bytes.
+pub(super) const PROBE_BYTES: u32 = 32;
+
+/// Whether the peer of a connection reads one of this broker's own kinds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Support {
+    Unknown,
+    /// The probe is in flight, or was refused.
+    Asked,
+    Confirmed,
+}
+
+impl Support {
+    /// A probe without an answer is sent again when the kind is next wanted.
+    pub(super) fn after_probe(result: &SendResult<PeerReply>, is_understood: bool) -> Self {
+        match result {
+            SendResult::NotSent(_) | SendResult::Unknown(_) => Self::Unknown,
+            _ if is_understood => Self::Confirmed,
+            _ => Self::Asked,
+        }
+    }
+}
 
 pub(super) struct Link {
     pub machine: PeerLink<Requester, PeerReply>,
@@ -43,10 +69,10 @@ pub(super) struct Connection {
     /// The handshake is complete.
     is_open: bool,
     streams: [Option<(StreamId, FrameReader)>; ALL_STREAMS],
-    pub multi_publish: Support,
-    pub handle_publish: Support,
+    pub runs: Support,
     pub multi_records: Support,
-    pub open_frames: [OpenFrame; ALL_STREAMS],
+    /// The credentials that each stream has carried.
+    pub handles: [CredentialHandles; ALL_STREAMS],
 }
 
 impl Link {
@@ -130,10 +156,9 @@ impl Link {
             epoch,
             is_open: false,
             streams: Default::default(),
-            multi_publish: Support::Unknown,
-            handle_publish: Support::Unknown,
+            runs: Support::Unknown,
             multi_records: Support::Unknown,
-            open_frames: Default::default(),
+            handles: Default::default(),
         });
         Some(id)
     }
@@ -160,29 +185,7 @@ impl Link {
         }
     }
 
-    /// Writes a frame behind the publishes that wait for company on its stream.
     pub(super) fn write(
-        &mut self,
-        cx: &mut Context<impl Host>,
-        slot: StreamSlot,
-        parts: impl IntoIterator<Item = Bytes>,
-    ) {
-        self.end_shared_frame(cx, slot);
-        self.send(cx, slot, parts);
-    }
-
-    pub(super) fn end_shared_frames(&mut self, cx: &mut Context<impl Host>) {
-        (0..MAX_STREAMS as u8).for_each(|slot| self.end_shared_frame(cx, StreamSlot(slot)));
-    }
-
-    fn end_shared_frame(&mut self, cx: &mut Context<impl Host>, slot: StreamSlot) {
-        let conn = self.conn.as_mut();
-        if let Some(frame) = conn.and_then(|it| it.open_frames[usize::from(slot.0)].end()) {
-            self.send(cx, slot, [frame]);
-        }
-    }
-
-    pub(super) fn send(
         &mut self,
         cx: &mut Context<impl Host>,
         slot: StreamSlot,
@@ -213,12 +216,12 @@ impl Link {
         }
     }
 
-    /// Adds to `stored` the forwarded publishes that the peer has stored. Other answers become actions of the machine.
+    /// Answers become actions of the machine. Those to runs are also added to `run_answers`.
     pub(super) fn read(
         &mut self,
         cx: &mut Context<impl Host>,
         stream: StreamId,
-        stored: &mut Vec<(u64, Appended)>,
+        run_answers: &mut VecDeque<(u64, RunAnswer)>,
     ) {
         let Some(conn) = &mut self.conn else {
             return;
@@ -232,23 +235,24 @@ impl Link {
         let mut is_broken = !matches!(end, ReadEnd::Limit | ReadEnd::Blocked);
         let (machine, refused) = (&mut self.machine, &cx.metrics.frames_refused);
         let late = machine.late_answers();
-        while let Some(answer) = next_answer(reader) {
-            let (id, answer) = match answer {
-                Ok(answer) => answer,
+        while let Some(frame) = reader.next_frame() {
+            let answer = match frame {
+                Frame::Extension {
+                    kind: ExtensionKind::RunAnswer,
+                    body,
+                } => take_run_answer(machine, body, run_answers),
+                frame => decode_answer(frame).map(Some).map_err(AnswerFault::from),
+            };
+            match answer {
+                Ok(Some((id, answer))) => machine.on_answer(conn.epoch, cx.mono, id, answer),
+                Ok(None) => {}
                 Err(fault) => {
                     tracing::warn!(peer = %machine.peer(), %fault, "unreadable answer");
                     refused.inc(FrameFault::PeerBody);
                     is_broken = true;
                     break;
                 }
-            };
-            if let Answer::PublishOk(PeerReply::Appended(offsets)) = answer {
-                if let Some(token) = machine.try_finish_publish(cx.mono, id, Requester::forward) {
-                    stored.push((token, offsets));
-                    continue;
-                }
             }
-            machine.on_answer(conn.epoch, cx.mono, id, answer);
         }
         refused.add(FrameFault::PeerLateAnswer, machine.late_answers() - late);
         if is_broken {
@@ -302,13 +306,34 @@ impl Link {
     }
 }
 
-#[inline(always)]
-fn next_answer(
-    reader: &mut FrameReader,
-) -> Option<Result<(CorrelationId, Answer<PeerReply>), BadAnswer>> {
-    let Some((id, first, last)) = reader.next_publish_ok() else {
-        return reader.next_frame().map(decode_answer);
+/// Why a frame closes its link.
+#[derive(Debug, thiserror::Error)]
+enum AnswerFault {
+    #[error(transparent)]
+    Unreadable(#[from] BadAnswer),
+    #[error("a request that is no run got the answer of a run")]
+    NoRun,
+}
+
+/// Queues the answer for its run. Returns what ends the run at the machine, which knows only of last answers.
+fn take_run_answer(
+    machine: &PeerLink<Requester, PeerReply>,
+    body: Bytes,
+    run_answers: &mut VecDeque<(u64, RunAnswer)>,
+) -> Result<Option<(CorrelationId, Answer<PeerReply>)>, AnswerFault> {
+    let kind = ExtensionKind::RunAnswer;
+    let answer = match Extension::decode(kind, body) {
+        Ok(Extension::RunAnswer(answer)) => answer,
+        Ok(_) => return Err(BadAnswer::Request(kind).into()),
+        Err(error) => return Err(BadAnswer::Unreadable(kind, error).into()),
     };
-    let reply = PeerReply::Appended(Appended { first, last });
-    Some(Ok((id, Answer::PublishOk(reply))))
+    let end = Answer::PublishOk(PeerReply::Appended(Appended::NOTHING));
+    let end = answer.is_last.then_some((answer.correlation, end));
+    match machine.token_of(answer.correlation) {
+        Some(Requester::Run(run)) => run_answers.push_back((run, answer)),
+        // The machine counts the late answer to a run that has timed out.
+        Some(Requester::RunProbe(_)) | None => {}
+        Some(_) => return Err(AnswerFault::NoRun),
+    }
+    Ok(end)
 }

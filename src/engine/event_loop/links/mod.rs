@@ -7,37 +7,37 @@ mod fences;
 mod fetches;
 mod link;
 mod liveness;
-mod multi_publish;
 mod places;
 mod report;
+mod runs;
 mod survey;
 mod usage;
 
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::ids::{CorrelationId, NodeId};
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::correlation::Family;
-use felix_uring_protocol::machines::outcome::{Appended, ForwardKind, NotSentCause, SendResult};
+use felix_uring_protocol::machines::outcome::{ForwardKind, NotSentCause, SendResult};
 use felix_uring_protocol::machines::peer::{
     ConnectionEpoch, LinkAction, LinkPhase, LinkReport, Placed, Request, StreamSlot,
 };
-use felix_uring_protocol::wire::internal::Extension;
+use felix_uring_protocol::wire::internal::{Extension, RunAnswer};
 
 use super::context::{Context, Slots};
 use super::host::Host;
 use super::replication::{batch_answers, Leader, LinkState, Outgoing};
 use crate::shared::PeerSnapshot;
 use crate::transport::{CloseReason, ConnId, StreamId};
-use link::Link;
-use multi_publish::{Sharing, Support, PROBE_BYTES};
+use link::{Link, Support, PROBE_BYTES};
 
 pub(super) use fetches::{FetchResult, NoAnswer};
-pub(super) use multi_publish::Publish;
 pub(super) use places::LinkPlace;
+pub(super) use runs::OutgoingRun;
 
 /// How long replication leaves a link alone that is being closed.
 const DRAINING_RETRY: Duration = Duration::from_millis(200);
@@ -47,30 +47,24 @@ pub(super) enum Requester {
     Forward(u64),
     /// A cache operation that travels as kind 34.
     VersionedForward(u64),
+    Run(u64),
     Leader(u64),
     Survey,
     Usage,
     Fence(u64),
     Fetch(u64),
-    MultiPublishProbe(ConnectionEpoch, Sharing),
+    RunProbe(ConnectionEpoch),
     MultiRecordsProbe(ConnectionEpoch),
     /// Sent by the link itself, behind overdue requests. Any answer serves, so the peer need not know its kind.
     Marker,
 }
 
 impl Requester {
-    fn forward(self) -> Option<u64> {
-        match self {
-            Self::Forward(token) => Some(token),
-            _ => None,
-        }
-    }
-
     /// Whether it is a forward in a kind above 24.
     fn is_extension(self) -> bool {
         matches!(
             self,
-            Self::VersionedForward(_) | Self::MultiPublishProbe(..)
+            Self::VersionedForward(_) | Self::Run(_) | Self::RunProbe(_)
         )
     }
 }
@@ -78,11 +72,13 @@ impl Requester {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LinkId(u64);
 
-/// What a link has for a forward.
+/// What a link has for a forward or a run.
 pub(super) enum ForwardEvent {
     /// Pass the frame to [`Links::write`] before polling again.
     Transmit(LinkId, Placed),
     Done(ForwardKind, SendResult<PeerReply>),
+    /// The run gets no further answer. The result concerns the entries that have had none.
+    RunEnded(SendResult<PeerReply>),
 }
 
 #[derive(Default)]
@@ -96,8 +92,10 @@ pub(super) struct Links {
     resolved: NameMap<NodeId, Vec<SocketAddr>>,
     /// Links that had input since they were last polled.
     woken: Vec<LinkId>,
-    /// Links with a shared frame that has not been written to its stream.
-    with_open_frames: Vec<LinkId>,
+    /// By the token of their run. Empty between reads.
+    run_answers: VecDeque<(u64, RunAnswer)>,
+    /// One allocation serves the frame heads of many runs.
+    scratch: BytesMut,
     /// On core 0.
     surveyor: Option<survey::Surveyor>,
     usage: usage::UsageQuestions,
@@ -192,15 +190,27 @@ impl Links {
         id: LinkId,
         request: Request<Requester>,
     ) -> Option<Placed> {
-        let link = self.links.get_mut(id.0)?;
-        let placed = link.machine.try_transmit(cx.mono, &request);
-        match placed {
-            None => self.request(cx, id, request),
-            // Otherwise an older request times out first.
-            Some(_) if link.machine.in_flight() == 1 => link.arm_timer(cx),
-            Some(_) => {}
+        let placed = self.try_transmit(cx, id, &request);
+        if placed.is_none() {
+            self.request(cx, id, request);
         }
         placed
+    }
+
+    #[inline]
+    fn try_transmit(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        id: LinkId,
+        request: &Request<Requester>,
+    ) -> Option<Placed> {
+        let link = self.links.get_mut(id.0)?;
+        let placed = link.machine.try_transmit(cx.mono, request)?;
+        // Otherwise an older request times out first.
+        if link.machine.in_flight() == 1 {
+            link.arm_timer(cx);
+        }
+        Some(placed)
     }
 
     /// The state of the link to a follower, which is dialled if that is due.
@@ -308,12 +318,9 @@ impl Links {
                         }),
                         // A peer with the same retention limits leaves them out of its answer.
                         Requester::Usage => survey(cx.agreed.latest.policy.own.digest),
-                        Requester::MultiPublishProbe(_, Sharing::OneCredential) => {
-                            Extension::MultiPublishProbe(correlation).parts().ok()
-                        }
-                        Requester::MultiPublishProbe(_, Sharing::Handles) => {
-                            Extension::HandlePublishProbe(correlation).parts().ok()
-                        }
+                        // A run is never queued; see `send_run`.
+                        Requester::Run(_) => None,
+                        Requester::RunProbe(_) => Extension::RunProbe(correlation).parts().ok(),
                         Requester::MultiRecordsProbe(_) => no_batches(correlation),
                         Requester::Marker => {
                             link.report_overdue(cx);
@@ -339,22 +346,17 @@ impl Links {
                         }
                     }
                     Requester::Usage => self.usage.handle_answer(cx, link.machine.peer(), result),
-                    Requester::MultiPublishProbe(epoch, sharing) => {
-                        let conn = link.conn.as_mut().filter(|it| it.epoch == epoch);
-                        if let (Some(conn), SendResult::Ok(_)) = (conn, result) {
-                            match sharing {
-                                Sharing::OneCredential => conn.multi_publish = Support::Confirmed,
-                                Sharing::Handles => conn.handle_publish = Support::Confirmed,
-                            }
+                    Requester::Run(token) => return Some((token, ForwardEvent::RunEnded(result))),
+                    Requester::RunProbe(epoch) => {
+                        if let Some(conn) = link.conn.as_mut().filter(|conn| conn.epoch == epoch) {
+                            let is_understood = matches!(result, SendResult::Ok(_));
+                            conn.runs = Support::after_probe(&result, is_understood);
                         }
                     }
                     Requester::MultiRecordsProbe(epoch) => {
-                        if let Some(conn) = link.conn.as_mut().filter(|it| it.epoch == epoch) {
-                            conn.multi_records = match result {
-                                SendResult::NotSent(_) | SendResult::Unknown(_) => Support::Unknown,
-                                _ if batch_answers(&result).is_some() => Support::Confirmed,
-                                _ => Support::Asked,
-                            };
+                        if let Some(conn) = link.conn.as_mut().filter(|conn| conn.epoch == epoch) {
+                            let is_understood = batch_answers(&result).is_some();
+                            conn.multi_records = Support::after_probe(&result, is_understood);
                         }
                     }
                     Requester::Marker => {}
@@ -407,17 +409,18 @@ impl Links {
         }
     }
 
-    /// Adds to `stored` the forwarded publishes that the peer has stored, which get no [`ForwardEvent`].
+    /// Call [`Self::poll_run_answer`] afterwards, until it has none.
     pub(super) fn handle_readable(
         &mut self,
         cx: &mut Context<impl Host>,
         conn: ConnId,
         stream: StreamId,
-        stored: &mut Vec<(u64, Appended)>,
     ) {
+        let mut run_answers = std::mem::take(&mut self.run_answers);
         if let Some(link) = self.wake_conn(conn) {
-            link.read(cx, stream, stored);
+            link.read(cx, stream, &mut run_answers);
         }
+        self.run_answers = run_answers;
     }
 
     /// The peer refuses to read a request stream.

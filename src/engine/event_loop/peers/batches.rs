@@ -138,7 +138,7 @@ impl<H: Host> PeerStream<'_, H> {
         let mut parts = Vec::new();
         for (index, mut batch) in batches.into_iter().enumerate() {
             let log = batch.head.log;
-            self.count_request(Kind::records(log));
+            self.count_requests(Kind::records(log), 1);
             if let Some(others) = batch.names.take() {
                 (names, found) = (*others, None);
             }

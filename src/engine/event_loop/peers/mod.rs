@@ -1,12 +1,14 @@
 //! Connections that other brokers opened to this core.
 //!
-//! Every request read is answered exactly once. Past the bound of requests in flight or of unsent
+//! Every request read, and every entry of a run, is answered exactly once. Past the bound of requests in flight or of unsent
 //! answers a stream is not read, and flow control holds the peer back.
 
 mod admission;
 mod batches;
+mod forwards;
 mod load;
 mod requests;
+mod runs;
 mod stream;
 mod unrouted;
 
@@ -40,6 +42,7 @@ pub(super) struct Peers {
     admission: PeerAdmission,
     load: Load,
     frames: Slots<batches::SharedFrame>,
+    runs: Slots<runs::PeerRun>,
     refusal_line: Throttle,
 }
 
@@ -75,6 +78,7 @@ impl Peers {
             admission: PeerAdmission::new(connections_per_node),
             load: Load::default(),
             frames: Slots::default(),
+            runs: Slots::default(),
             refusal_line: Throttle::default(),
         }
     }
@@ -171,6 +175,7 @@ impl Peers {
             state: streams.get_mut(&id.1)?,
             load: &mut self.load,
             frames: &mut self.frames,
+            runs: &mut self.runs,
         };
         input(&mut stream);
         if let Some(reason) = stream.conn.fault {

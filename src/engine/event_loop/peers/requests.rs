@@ -1,49 +1,41 @@
 //! Requests of peers: admitted, sent to the core that owns the shard, and answered.
 //!
-//! A forward is checked for ownership first and for its credential last ([`admit_forward`]). Of a
-//! leader's request only the names are checked here; the replica judges the rest in order of arrival.
+//! Forwards are admitted in [`super::forwards`]. Of a leader's request only the names are checked here; the replica judges
+//! the rest in order of arrival.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
 
-use felix_uring_protocol::auth::{Action, Grant, Refused, Resource, Verifier};
 use felix_uring_protocol::catalog::{RouteTable, ShardRoute, StreamRoute};
-use felix_uring_protocol::ids::{CorrelationId, Generation, Offset, ShardKind};
+use felix_uring_protocol::ids::{CorrelationId, Offset, ShardKind};
 use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::machines::cache::{CacheReply, CacheRequest};
-use felix_uring_protocol::machines::convert::forward_op_of;
-use felix_uring_protocol::machines::outcome::{PeerCode, Target};
-use felix_uring_protocol::machines::ownership::{
-    admit_forward, names_are_complete, CredentialVerdict, ForwardAdmission, Load,
-};
-use felix_uring_protocol::machines::prefetch;
+use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_protocol::machines::ownership::names_are_complete;
 use felix_uring_protocol::machines::replication::frames::RequestFrame;
 use felix_uring_protocol::machines::replication::types::kind_of;
 use felix_uring_protocol::machines::replication::ReplicateAnswer;
 use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::machines::stream::is_valid_commit;
 use felix_uring_protocol::wire::internal::{
-    correlation_of, publish_ok_frame, refusal, replicate_ok_frame, BodyError, CacheOk, CacheOp,
-    ConditionalOk, Credential, Extension, ExtensionKind, Kind, Message, MultiPublish, NotLeader,
-    Payloads, RecordRole, ReplicaLog, ShardRef, Text,
+    correlation_of, publish_ok_frame, refusal, replicate_ok_frame, BodyError, CacheOk,
+    ConditionalOk, Extension, ExtensionKind, Kind, Message, Payloads, RecordRole, ReplicaLog,
+    ShardRef, Text,
 };
 
+use super::runs::Answered;
 use super::stream::{PeerRefusal, PeerStream};
 use super::unrouted::shard_id;
 use crate::event_loop::context::{Failure, PeerRequest, Reply, Request, Response, Waiter, Work};
 use crate::event_loop::host::Host;
 use crate::event_loop::replication::Leader;
-use crate::metrics::{self, FrameFault, InternalKind};
+use crate::metrics::{FrameFault, InternalKind};
 
-/// What a credential stands for, if it allows the request.
-type Verified = Result<Arc<Grant>, CredentialVerdict>;
 /// What an answer has to know of its request.
 #[derive(Clone, Copy)]
 pub(super) struct RequestId {
     /// The kind that it is refused like.
-    kind: Kind,
-    correlation: CorrelationId,
+    pub kind: Kind,
+    pub correlation: CorrelationId,
     /// It is a conditional cache operation, which is answered with a version.
     is_conditional: bool,
 }
@@ -58,29 +50,13 @@ impl RequestId {
     }
 }
 
-/// What a forward's credential must allow.
-#[derive(Clone, Copy)]
-enum Needed<'a> {
-    Publish,
-    Key(Action, &'a str),
-}
-
-#[derive(Clone, Copy)]
-struct Arrival {
-    from: SocketAddr,
-    now: Instant,
-    civil_s: u64,
-}
-
 impl<H: Host> PeerStream<'_, H> {
     pub(super) fn handle_request(&mut self, leader: &Leader, message: Message) {
         let kind = message.kind();
-        self.count_request(kind);
+        self.count_requests(kind, 1);
         match message {
             Message::ForwardPublish(m) => {
-                let work = |grant| Ok(Work::Append(m.payloads, grant));
-                let id = RequestId::new(kind, m.correlation);
-                self.serve_forward(leader, id, &m.shard, m.credential, Needed::Publish, work)
+                self.serve_publish(leader, RequestId::new(kind, m.correlation), m)
             }
             Message::CacheOp(m) => {
                 let id = RequestId::new(kind, m.correlation);
@@ -92,177 +68,6 @@ impl<H: Host> PeerStream<'_, H> {
             // The handshake delivers neither greetings nor answers.
             _ => self.close_for_fault("a greeting or an answer was taken for a request"),
         }
-    }
-
-    fn serve_cache_op(
-        &mut self,
-        leader: &Leader,
-        id: RequestId,
-        request: Result<CacheRequest, Failure>,
-        m: CacheOp,
-    ) {
-        let action = if forward_op_of(m.op).is_write() {
-            Action::CacheWrite
-        } else {
-            Action::CacheRead
-        };
-        // Of a get or a delete, `ttl_ms` is the room that the sender has reserved for the answer, if any.
-        let room = usize::try_from(m.ttl_ms)
-            .ok()
-            .filter(|it| *it > 0)
-            .unwrap_or(usize::MAX);
-        let work = |_| request.map(|request| Work::Cache(request, room));
-        let needed = Needed::Key(action, m.key.as_str());
-        self.serve_forward(leader, id, &m.shard, m.credential, needed, work);
-    }
-
-    fn serve_forward(
-        &mut self,
-        leader: &Leader,
-        request: RequestId,
-        shard: &ShardRef,
-        credential: Option<Credential>,
-        needed: Needed<'_>,
-        work: impl FnOnce(Arc<Grant>) -> Result<Work, Failure>,
-    ) {
-        let routes = Arc::clone(&self.cx.routes);
-        let shard_kind = match needed {
-            Needed::Publish => ShardKind::Stream,
-            Needed::Key(..) => ShardKind::Cache,
-        };
-        let route = match find_route(&routes, shard_kind, shard) {
-            Ok(route) => route,
-            Err(refusal) => return self.refuse(request.kind, request.correlation, refusal),
-        };
-        let verify = |verifier: &mut Verifier, arrival| {
-            verify(verifier, arrival, credential.as_ref(), names(shard), needed)
-        };
-        self.admit(leader, request, route, shard.generation, verify, work);
-    }
-
-    /// Serves the publishes of a shared frame as long as the stream may be read.
-    pub(super) fn serve_multi_publish(&mut self, leader: &Leader, frame: &mut MultiPublish) {
-        let kind = Kind::AuthorizedForwardPublish;
-        let routes = Arc::clone(&self.cx.routes);
-        let names = frame.names.each_ref().map(Text::as_str);
-        let stream = find_stream(&routes, ShardKind::Stream, names);
-        if let Ok(Some(stream)) = stream {
-            for publish in &frame.publishes {
-                if let Some(route) = stream.shards.get(publish.shard as usize) {
-                    prefetch(&*route.shard_id);
-                }
-            }
-        }
-        // The publishes of a frame have one credential and one stream, so the first check stands for all.
-        let mut verdict = None;
-        while !self.is_full() {
-            let Some(publish) = frame.publishes.pop_front() else {
-                return;
-            };
-            self.count_request(kind);
-            let route = match stream {
-                Ok(stream) => stream.and_then(|stream| stream.shards.get(publish.shard as usize)),
-                Err(refusal) => {
-                    self.refuse(kind, publish.correlation, refusal);
-                    continue;
-                }
-            };
-            let verify = |verifier: &mut Verifier, arrival| {
-                let check = || {
-                    verify(
-                        verifier,
-                        arrival,
-                        Some(&frame.credential),
-                        names,
-                        Needed::Publish,
-                    )
-                };
-                verdict.get_or_insert_with(check).clone()
-            };
-            let work = |grant| Ok(Work::Append(publish.payloads, grant));
-            let request = RequestId::new(kind, publish.correlation);
-            self.admit(leader, request, route, publish.generation, verify, work);
-        }
-    }
-
-    /// Submits a forward, or answers why not.
-    fn admit(
-        &mut self,
-        leader: &Leader,
-        request: RequestId,
-        route: Option<&ShardRoute>,
-        generation: Generation,
-        verify: impl FnOnce(&mut Verifier, Arrival) -> Verified,
-        work: impl FnOnce(Arc<Grant>) -> Result<Work, Failure>,
-    ) {
-        let cx = &mut *self.cx;
-        let load = if cx.is_draining {
-            Load::Shedding
-        } else {
-            Load::Normal
-        };
-        let node_ids = &cx.node_ids;
-        let view = route.map(|route| leader.view(cx, node_ids, route));
-        let arrival = Arrival {
-            from: self.conn.remote,
-            now: cx.now,
-            civil_s: cx.agreed.civil_s(),
-        };
-        let mut grant = None;
-        let mut lacks_key = false;
-        // The credential is checked last, and only if this broker would serve the request.
-        let admission = admit_forward(&cx.me, view, generation, load, || {
-            match verify(&mut cx.verifier, arrival) {
-                Ok(verified) => {
-                    grant = Some(verified);
-                    CredentialVerdict::Allowed
-                }
-                Err(verdict) => {
-                    lacks_key = verdict == CredentialVerdict::Invalid && cx.verifier.lacked_key();
-                    verdict
-                }
-            }
-        });
-        let RequestId {
-            kind,
-            correlation: id,
-            ..
-        } = request;
-        match admission {
-            ForwardAdmission::NotLeader(owner) => self.redirect(id, &owner),
-            // The forwarder has the token's key, so this broker is about to have it too.
-            ForwardAdmission::Refuse { .. } if lacks_key => self.refuse(
-                kind,
-                id,
-                (
-                    PeerCode::Unavailable,
-                    "the owner has yet to fetch the token's key",
-                ),
-            ),
-            ForwardAdmission::Refuse { code, detail } => self.refuse(kind, id, (code, detail)),
-            ForwardAdmission::Serve => match route.zip(grant.map(work)) {
-                Some((route, Ok(work))) => {
-                    let mut forward = Request::new(Arc::clone(&route.shard_id), generation, work);
-                    forward.is_forwarded = true;
-                    self.submit(request, route.core.0, forward, 0)
-                }
-                Some((_, Err(failure))) => self.refuse(kind, id, failure.to_peer()),
-                None => self.close_for_fault("a forward was admitted without a route or a grant"),
-            },
-        }
-    }
-
-    fn redirect(&mut self, correlation: CorrelationId, owner: &Target) {
-        let (routes, m) = (&self.cx.routes, &self.cx.metrics);
-        let node = routes.node_by_id(owner.node.as_str());
-        let addr = node.map(|node| routes.node(node).internal_addr.to_string());
-        m.peer_requests_refused.inc(metrics::PeerCode::NotLeader);
-        self.answer(&Message::NotLeader(NotLeader {
-            correlation,
-            node_id: Text::shortened(owner.node.as_str()),
-            advertise_addr: Text::shortened(&addr.unwrap_or_default()),
-            generation: owner.generation,
-        }));
     }
 
     /// A request of a kind above 24.
@@ -280,7 +85,7 @@ impl<H: Host> PeerStream<'_, H> {
         let kind = kind.base();
         let error = match extension {
             Ok(Extension::ConditionalOp(m, condition)) => {
-                self.count_request(kind);
+                self.count_requests(kind, 1);
                 let request = CacheRequest::of_conditional(&m, condition);
                 let id = RequestId {
                     is_conditional: true,
@@ -299,12 +104,7 @@ impl<H: Host> PeerStream<'_, H> {
                     correlation,
                     report,
                 };
-                return match answer.parts() {
-                    Ok([frame, ..]) => self.send(&frame),
-                    Err(error) => self.close_for_fault(format_args!(
-                        "a survey's answer cannot be encoded: {error}"
-                    )),
-                };
+                return self.answer_extension(&answer);
             }
             Ok(Extension::MultiPublishProbe(id) | Extension::HandlePublishProbe(id)) => {
                 return self.send(&publish_ok_frame(id, Offset(1), Offset(0)));
@@ -312,17 +112,17 @@ impl<H: Host> PeerStream<'_, H> {
             Ok(Extension::MultiPublish(frame)) => return self.state.unserved.push_back(frame),
             Ok(Extension::HandlePublish(frame)) => {
                 return match self.state.credentials.resolve(frame) {
-                    Ok(runs) => self.state.unserved = runs,
-                    Err(fault) => {
-                        self.cx.metrics.frames_refused.inc(FrameFault::PeerBody);
-                        self.conn.fault = Some(fault.reason());
-                    }
+                    Ok(frames) => self.state.unserved = frames,
+                    Err(fault) => self.close_for_unreadable(fault.reason()),
                 }
             }
+            Ok(Extension::Run(run)) => return self.serve_run(leader, run),
+            Ok(Extension::RunProbe(id)) => {
+                return self.answer_run(id, Vec::new(), Answered::Wholly)
+            }
+            // A refusal would answer only the first of its publishes, and the frame may have carried a credential.
             Err(_) if kind == Kind::AuthorizedForwardPublish => {
-                // A refusal would answer only the first of its publishes.
-                self.cx.metrics.frames_refused.inc(FrameFault::PeerBody);
-                return self.conn.fault = Some("a frame of several publishes cannot be read");
+                return self.close_for_unreadable("a frame of several publishes cannot be read")
             }
             Ok(Extension::Fence { shard, log, .. }) => {
                 return self.submit_unrouted(id, &shard, log, Work::Fence, 0)
@@ -341,7 +141,7 @@ impl<H: Host> PeerStream<'_, H> {
             }
             Ok(extension) => match RequestFrame::of_extension(extension) {
                 Some(frame) => {
-                    self.count_request(Kind::records(frame.log));
+                    self.count_requests(Kind::records(frame.log), 1);
                     return self.replicate(frame);
                 }
                 // The handshake delivers no answers.
@@ -470,12 +270,7 @@ impl<H: Host> PeerStream<'_, H> {
                     version,
                     value: reply.to_wire(),
                 };
-                match Extension::ConditionalOk(ok).parts() {
-                    Ok([frame, ..]) => self.send(&frame),
-                    Err(error) => {
-                        self.close_for_fault(format_args!("an answer cannot be encoded: {error}"))
-                    }
-                }
+                self.answer_extension(&Extension::ConditionalOk(ok));
             }
             Ok(Response::Cache(reply)) => {
                 let value = reply.to_wire();
@@ -497,7 +292,8 @@ impl<H: Host> PeerStream<'_, H> {
                 self.send(&answer.frame(correlation));
             }
             Ok(
-                Response::Read(_)
+                Response::Run(_)
+                | Response::Read(_)
                 | Response::ReplicatedAll(_)
                 | Response::Group(_)
                 | Response::Groups(..)
@@ -514,18 +310,24 @@ impl<H: Host> PeerStream<'_, H> {
                     &detail,
                 ));
             }
-            Err(Failure::NotReady) if is_publish || kind == Kind::ReplicateRecords => self.refuse(
-                kind,
-                correlation,
-                (PeerCode::Unavailable, "shard is opening"),
-            ),
+            Err(failure) if is_publish || kind == Kind::ReplicateRecords => {
+                self.refuse(kind, correlation, refusal_of_write(failure))
+            }
             Err(failure) => self.refuse(kind, correlation, failure.to_peer()),
         }
     }
 
-    pub(super) fn count_request(&self, kind: Kind) {
+    pub(super) fn count_requests(&self, kind: Kind, count: u64) {
         let kind = InternalKind::from_number(kind.code());
-        self.cx.metrics.peer_requests.inc(kind);
+        self.cx.metrics.peer_requests.add(kind, count);
+    }
+}
+
+/// What a peer is told of a publish, or of a leader's batch, that has failed.
+pub(super) fn refusal_of_write(failure: Failure) -> PeerRefusal<'static> {
+    match failure {
+        Failure::NotReady => (PeerCode::Unavailable, "shard is opening"),
+        failure => failure.to_peer(),
     }
 }
 
@@ -551,11 +353,11 @@ fn can_store(log: ReplicaLog, payloads: &Payloads) -> bool {
         })
 }
 
-fn names(shard: &ShardRef) -> [&str; 3] {
+pub(super) fn names(shard: &ShardRef) -> [&str; 3] {
     [&shard.tenant, &shard.namespace, &shard.stream].map(Text::as_str)
 }
 
-fn find_route<'r>(
+pub(super) fn find_route<'r>(
     routes: &'r RouteTable,
     kind: ShardKind,
     shard: &ShardRef,
@@ -571,36 +373,4 @@ pub(super) fn find_stream<'r>(
 ) -> Result<Option<&'r StreamRoute>, PeerRefusal<'static>> {
     names_are_complete(tenant, namespace, name).map_err(|detail| (PeerCode::Malformed, detail))?;
     Ok(routes.find(kind, [tenant, namespace, name]))
-}
-
-fn verify(
-    verifier: &mut Verifier,
-    arrival: Arrival,
-    credential: Option<&Credential>,
-    names @ [tenant, namespace, stream]: [&str; 3],
-    needed: Needed<'_>,
-) -> Verified {
-    let token = credential.ok_or(CredentialVerdict::Missing)?;
-    let verified = verifier.verify_forward(token.as_str(), tenant, arrival.civil_s);
-    let grant = verified.map_err(|denial| {
-        let (remote, subject) = (arrival.from, None);
-        let who = Refused {
-            remote,
-            tenant,
-            subject,
-        };
-        let event = "the token of a forwarded request was refused";
-        verifier.refusals.log(arrival.now, event, who, denial);
-        CredentialVerdict::Invalid
-    })?;
-    let is_allowed = match needed {
-        Needed::Publish => grant.allows(
-            Action::StreamPublish,
-            &Resource::stream(tenant, namespace, stream),
-        ),
-        Needed::Key(action, key) => grant.allows_key(action, names, key, false),
-    };
-    is_allowed
-        .then_some(grant)
-        .ok_or(CredentialVerdict::NotAllowed)
 }

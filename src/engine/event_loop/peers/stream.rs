@@ -8,17 +8,18 @@ use felix_uring_protocol::machines::convert::greeting_of;
 use felix_uring_protocol::machines::handshake::{Incoming, ListenerAction, StreamPlace};
 use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::wire::internal::{
-    correlation_of, encode, refusal, CredentialTable, FatalReason, Frame, FrameReader, Hello,
-    Inbound, Kind, Message, MultiPublish, Refusal, Text,
+    correlation_of, encode, refusal, CredentialTable, Extension, FatalReason, Frame, FrameReader,
+    Hello, Inbound, Kind, Message, MultiPublish, Refusal, Text,
 };
 
 use super::batches::SharedFrame;
+use super::runs::PeerRun;
 use super::{Connection, Load};
 use crate::event_loop::context::{peer_code, Context, Slots, Timer};
 use crate::event_loop::host::{Host, Network};
 use crate::event_loop::internal_fault::internal_fault;
 use crate::event_loop::replication::Leader;
-use crate::metrics::{FrameFault, HandshakeFault, InternalKind};
+use crate::metrics::{self, FrameFault, HandshakeFault, InternalKind};
 use crate::transport::{ConnId, ReadEnd, StreamId};
 
 /// No DNS name is longer.
@@ -31,7 +32,7 @@ pub(super) struct StreamState {
     reader: FrameReader,
     /// A frame that waits for the greeting on another stream.
     held: Option<Frame<Inbound>>,
-    /// The publishes of a shared frame that have not been served yet, by credential.
+    /// The publishes of a frame of kind 0x4611 or 0x4614 that have not been served yet, by credential.
     pub unserved: VecDeque<MultiPublish>,
     pub credentials: CredentialTable,
     peer_finished: bool,
@@ -50,6 +51,7 @@ pub(super) struct PeerStream<'a, H: Host> {
     pub state: &'a mut StreamState,
     pub load: &'a mut Load,
     pub frames: &'a mut Slots<SharedFrame>,
+    pub runs: &'a mut Slots<PeerRun>,
 }
 
 /// The code and the detail that a refused request is answered with.
@@ -80,10 +82,10 @@ impl<H: Host> PeerStream<'_, H> {
                 self.load.paused.insert(self.id);
                 return false;
             }
-            if let Some(mut run) = self.state.unserved.pop_front() {
-                self.serve_multi_publish(leader, &mut run);
-                if !run.publishes.is_empty() {
-                    self.state.unserved.push_front(run);
+            if let Some(mut frame) = self.state.unserved.pop_front() {
+                self.serve_multi_publish(leader, &mut frame);
+                if !frame.publishes.is_empty() {
+                    self.state.unserved.push_front(frame);
                 }
                 continue;
             }
@@ -214,6 +216,29 @@ impl<H: Host> PeerStream<'_, H> {
 
     pub(super) fn count_refusal(&self, code: PeerCode) {
         self.cx.metrics.peer_requests_refused.inc(peer_code(code));
+    }
+
+    pub(super) fn count_redirect(&self) {
+        self.cx
+            .metrics
+            .peer_requests_refused
+            .inc(metrics::PeerCode::NotLeader);
+    }
+
+    /// For an answer above kind 24 that has no data of a log.
+    pub(super) fn answer_extension(&mut self, answer: &Extension) {
+        match answer.parts() {
+            Ok([frame, ..]) => self.send(&frame),
+            Err(error) => {
+                self.close_for_fault(format_args!("an answer cannot be encoded: {error}"))
+            }
+        }
+    }
+
+    /// For a frame after which the two ends would disagree about what is owed, or about their handles.
+    pub(super) fn close_for_unreadable(&mut self, reason: &'static str) {
+        self.cx.metrics.frames_refused.inc(FrameFault::PeerBody);
+        self.conn.fault = Some(reason);
     }
 
     pub(super) fn answer(&mut self, answer: &Message) {

@@ -172,6 +172,12 @@ impl<T: Copy, R> PeerLink<T, R> {
         self.in_flight.get(correlation).map(|sent| sent.stream)
     }
 
+    /// The caller's id for a request in flight.
+    #[doc(hidden)]
+    pub fn token_of(&self, correlation: CorrelationId) -> Option<T> {
+        self.in_flight.get(correlation).map(|sent| sent.token)
+    }
+
     /// When to call [`Self::on_time`]: the earliest timeout of the connection or of a request in flight.
     pub fn next_deadline(&self) -> Option<MonoTime> {
         let of_state = match &self.state {

@@ -62,7 +62,8 @@ impl Need {
             | Work::Read(ReadRequest::Latest) => Some(Self::Lease),
             Work::Backup(it) if it.op == BackupOp::Bounds => Some(Self::Lease),
             Work::GroupWrite(..) => Some(Self::Writable),
-            Work::Read(_)
+            Work::Run(_)
+            | Work::Read(_)
             | Work::Watch(_)
             | Work::Inspect(_)
             | Work::Replicate { .. }

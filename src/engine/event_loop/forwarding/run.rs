@@ -1,0 +1,389 @@
+//! The fast way of a forwarded publish: the small batches that one read of a client holds for one owner travel as a *run*.
+//!
+//! A run is one request of its link, with one credential and one timeout. Each batch is an *entry*, with its own place in
+//! its [window](super::admission) and its [chain](super::order). A batch that has to wait joins no run, and an entry that is
+//! not stored becomes a [`Pending`] forward in the same place. So a run has no rules for waiting or retries.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use felix_uring_protocol::catalog::{NodeIdx, ShardRoute};
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
+use felix_uring_protocol::machines::admission::Permit;
+use felix_uring_protocol::machines::convert::{failure_of_entry, PeerReply};
+use felix_uring_protocol::machines::forward_order::Turn;
+use felix_uring_protocol::machines::outcome::{ForwardKind, SendResult, Target, UnknownCause};
+use felix_uring_protocol::machines::peer::StreamSlot;
+use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::wire::internal::{EntryOutcome, Payloads, RunAnswer, RunWriter};
+
+use super::admission::{Admitted, Unsent};
+use super::order::{EntryPlace, OrderKey};
+use super::pending::{stream_of_origin, Pending};
+use super::{ForwardBody, ForwardWork, Forwards, Sender};
+use crate::event_loop::context::{ClientBatch, Context, StoredBatch, FULL_RUN_BYTES};
+use crate::event_loop::host::Host;
+use crate::event_loop::links::{LinkId, LinkPlace, Links, OutgoingRun};
+use crate::event_loop::replication::Leader;
+use crate::metrics::FrameFault;
+use crate::transport::{ConnId, StreamId};
+
+/// A larger batch gains too little to be worth a copy, and travels alone.
+pub(super) const MAX_ENTRY_BYTES: usize = 32 << 10;
+/// What a run reserves for an entry beyond its payloads.
+const ENTRY_ROOM_BYTES: usize = 32;
+
+/// A client's batch that has to be forwarded.
+pub(crate) struct Publish<'a> {
+    pub route: &'a ShardRoute,
+    pub payloads: Payloads,
+    pub batch: ClientBatch,
+}
+
+impl Publish<'_> {
+    fn alone(self, cx: &Context<impl Host>, sender: &Rc<Sender>) -> Unsent {
+        Unsent {
+            target: Target {
+                node: cx.node_id(self.route.leader).clone(),
+                generation: self.route.generation,
+            },
+            body: ForwardBody {
+                shard_id: Arc::clone(&self.route.shard_id),
+                sender: Rc::clone(sender),
+                origin: self.batch.origin,
+                work: ForwardWork::Publish(self.payloads, self.batch),
+            },
+            since: cx.mono,
+        }
+    }
+}
+
+/// The runs of one read until [`Forwards::send_runs`]. It takes at most one batch for each shard, and 256 in all.
+pub(crate) struct OpenRuns<'a> {
+    sender: &'a Rc<Sender>,
+    /// The link's stream for entries that follow nothing in flight. It is the same for each read of a client's stream, so
+    /// that an entry can mostly follow its predecessor without leaving its run.
+    usual_stream: StreamSlot,
+    /// How many batches the read has.
+    batches: usize,
+    runs: Vec<OpenRun>,
+}
+
+struct OpenRun {
+    owner: NodeIdx,
+    link: LinkId,
+    stream: StreamSlot,
+    writer: RunWriter,
+    entries: Vec<Option<Entry>>,
+}
+
+struct Entry {
+    shard: Arc<ShardId>,
+    generation: Generation,
+    /// Where its payloads lie in the run's sections.
+    payloads_at: usize,
+    batch: ClientBatch,
+    permit: Option<Box<Permit>>,
+    place: EntryPlace,
+}
+
+/// What the entries of a run have in common.
+struct Shared {
+    owner: NodeId,
+    sender: Rc<Sender>,
+    sent_at: MonoTime,
+    /// As they were sent. An entry takes its payloads from here for a retry.
+    sections: Bytes,
+}
+
+pub(super) struct SentRun {
+    shared: Rc<Shared>,
+    /// By id. One that has been answered is `None`.
+    entries: Vec<Option<Entry>>,
+    place: LinkPlace,
+}
+
+impl<'a> OpenRuns<'a> {
+    pub(crate) fn new(
+        cx: &Context<impl Host>,
+        sender: &'a Rc<Sender>,
+        origin: (ConnId, StreamId),
+        batches: usize,
+    ) -> Self {
+        Self {
+            sender,
+            usual_stream: stream_of_origin(cx, origin, 0),
+            batches,
+            runs: Vec::new(),
+        }
+    }
+
+    /// The link to the shard's owner, if a run can carry the batch there.
+    #[inline]
+    fn link_for(
+        &self,
+        cx: &mut Context<impl Host>,
+        links: &mut Links,
+        publish: &Publish<'_>,
+    ) -> Option<LinkId> {
+        if publish.payloads.as_wire().len() > MAX_ENTRY_BYTES {
+            return None;
+        }
+        let owner = publish.route.leader;
+        if let Some(run) = self.runs.iter().find(|run| run.owner == owner) {
+            return Some(run.link);
+        }
+        let node = cx.node_id(owner).clone();
+        if node == cx.me {
+            return None;
+        }
+        links.open(cx, &node).filter(|link| links.takes_runs(*link))
+    }
+
+    /// The run that takes an entry of `bytes` for this stream of the owner's link.
+    #[inline]
+    fn run_for(
+        &mut self,
+        owner: NodeIdx,
+        link: LinkId,
+        stream: StreamSlot,
+        bytes: usize,
+    ) -> &mut OpenRun {
+        let takes_it = |run: &OpenRun| {
+            run.link == link && run.stream == stream && run.writer.bytes() < FULL_RUN_BYTES
+        };
+        let index = self.runs.iter().position(takes_it).unwrap_or_else(|| {
+            let likely_bytes = self.batches * (ENTRY_ROOM_BYTES + bytes);
+            self.runs.push(OpenRun {
+                owner,
+                link,
+                stream,
+                writer: RunWriter::with_capacity(likely_bytes.min(FULL_RUN_BYTES + bytes)),
+                entries: Vec::with_capacity(self.batches),
+            });
+            self.runs.len() - 1
+        });
+        &mut self.runs[index]
+    }
+}
+
+impl OpenRun {
+    #[inline]
+    fn push(&mut self, publish: Publish<'_>, permit: Option<Permit>, place: EntryPlace) {
+        let shard = &publish.route.shard_id;
+        let is_same_stream = |previous: &Entry| {
+            previous.shard.name == shard.name && previous.shard.namespace == shard.namespace
+        };
+        if !self
+            .entries
+            .last()
+            .and_then(Option::as_ref)
+            .is_some_and(is_same_stream)
+        {
+            self.writer
+                .begin_section(shard.namespace.as_str(), shard.name.as_str());
+        }
+        let id = self.entries.len() as u8;
+        let generation = publish.route.generation;
+        let payloads_at = self
+            .writer
+            .push(id, shard.shard, generation, &publish.payloads);
+        self.entries.push(Some(Entry {
+            shard: Arc::clone(shard),
+            generation,
+            payloads_at,
+            batch: publish.batch,
+            permit: permit.map(Box::new),
+            place,
+        }));
+    }
+}
+
+impl Forwards {
+    /// Adds a batch to a run, or else starts it as a forward of its own.
+    #[inline]
+    pub(crate) fn publish<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        links: &mut Links,
+        leader: &mut Leader,
+        open: &mut OpenRuns<'_>,
+        publish: Publish<'_>,
+    ) {
+        cx.metrics.forwards_in_flight.add(publish.batch.count());
+        let Some(link) = open.link_for(cx, links, &publish) else {
+            let forward = publish.alone(cx, open.sender);
+            return self.offer(cx, links, leader, forward);
+        };
+        let route = publish.route;
+        let owner = cx.node_id(route.leader);
+        let bytes = publish.payloads.as_wire().len();
+        let Some(Admitted(permit)) = self.try_admit(cx, &route.shard_id, owner, bytes) else {
+            let forward = publish.alone(cx, open.sender);
+            return self.wait_for_room(cx, forward);
+        };
+        let key = OrderKey::new(publish.batch.origin, &route.shard_id);
+        let Some((place, stream)) = self.orders.try_begin_entry(key, owner, open.usual_stream)
+        else {
+            let forward = publish.alone(cx, open.sender);
+            return self.begin(cx, links, leader, forward, permit);
+        };
+        open.run_for(route.leader, link, stream, bytes)
+            .push(publish, permit, place);
+    }
+
+    pub(crate) fn send_runs<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        links: &mut Links,
+        leader: &mut Leader,
+        open: OpenRuns<'_>,
+    ) {
+        for run in open.runs {
+            // A link sends at once only if it has nothing else to report or to write.
+            self.run(cx, links, leader);
+            let shared = Rc::new(Shared {
+                owner: cx.node_id(run.owner).clone(),
+                sender: Rc::clone(open.sender),
+                sent_at: cx.mono,
+                sections: run.writer.finish(),
+            });
+            let outgoing = OutgoingRun {
+                token: self.runs.next_token(),
+                stream: run.stream,
+                tenant: &shared.sender.grant.tenant,
+                credential: &shared.sender.credential,
+                sections: &shared.sections,
+            };
+            let Some(place) = links.send_run(cx, run.link, &outgoing) else {
+                // Each entry finds out for itself why the link takes nothing, and what to do about that.
+                for entry in run.entries.into_iter().flatten() {
+                    let id = self.take_out(&shared, entry);
+                    self.attempt(cx, links, id, ForwardKind::Authorized, Turn::Send);
+                }
+                self.run(cx, links, leader);
+                continue;
+            };
+            let publishes = run
+                .entries
+                .iter()
+                .flatten()
+                .map(|entry| entry.batch.count())
+                .sum();
+            cx.metrics.forward_runs.inc();
+            cx.metrics.forwards_shared.add(publishes);
+            cx.metrics.forwards_sent.add(publishes);
+            self.runs.insert(SentRun {
+                shared,
+                entries: run.entries,
+                place,
+            });
+        }
+    }
+
+    /// Ends the entries that are stored and returns them, with their owner. The other entries of the answer go on alone.
+    pub(crate) fn handle_run_answer(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        links: &mut Links,
+        run: u64,
+        answer: RunAnswer,
+    ) -> Option<(NodeId, Vec<StoredBatch>)> {
+        let shared = Rc::clone(&self.runs.get(run)?.shared);
+        let mut stored = Vec::with_capacity(answer.entries.len());
+        for answered in answer.entries {
+            let entries = &mut self.runs.get_mut(run)?.entries;
+            let Some(entry) = entries
+                .get_mut(usize::from(answered.id))
+                .and_then(Option::take)
+            else {
+                cx.metrics.frames_refused.inc(FrameFault::PeerLateAnswer);
+                continue;
+            };
+            if let EntryOutcome::Stored { first_offset } = answered.outcome {
+                if let Some(permit) = entry.permit {
+                    self.admission.release(*permit, true, cx.mono);
+                }
+                self.orders.on_entry_stored(entry.place);
+                stored.push(StoredBatch {
+                    batch: entry.batch,
+                    first_offset: Some(first_offset),
+                    generation: entry.generation,
+                });
+            } else if let Some(failure) = failure_of_entry(&answered.outcome) {
+                let id = self.take_out(&shared, entry);
+                self.handle_result(cx, links, id, ForwardKind::Authorized, failure);
+            }
+        }
+        let publishes = stored.iter().map(|stored| stored.batch.count()).sum();
+        let took_us = cx.micros_since(shared.sent_at);
+        cx.metrics
+            .forward_round_trip_us
+            .record_many_us(took_us, stored.len() as u64);
+        cx.metrics.forwards_acked.add(publishes);
+        cx.metrics.forwards_in_flight.sub(publishes);
+        Some((shared.owner.clone(), stored))
+    }
+
+    /// The run gets no further answer. `result` is that of each entry that has had none.
+    pub(super) fn end_run(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        links: &mut Links,
+        run: u64,
+        result: SendResult<PeerReply>,
+    ) {
+        let Some(run) = self.runs.remove(run) else {
+            return;
+        };
+        links.release_place(run.place);
+        let result = match result {
+            // Only an answer that names an entry can say that it is stored.
+            SendResult::Ok(_) => SendResult::Unknown(UnknownCause::ProtocolViolation),
+            failure => failure,
+        };
+        for entry in run.entries.into_iter().flatten() {
+            let id = self.take_out(&run.shared, entry);
+            self.handle_result(cx, links, id, ForwardKind::Authorized, result.clone());
+        }
+    }
+
+    /// Makes a forward of an entry, as if it had been one from its start. Returns its token.
+    #[cold]
+    fn take_out(&mut self, run: &Shared, entry: Entry) -> u64 {
+        let (payloads, _) = Payloads::parse_at(&run.sections, entry.payloads_at)
+            .expect("INV: the run's writer has put them there");
+        let target = Target {
+            node: run.owner.clone(),
+            generation: entry.generation,
+        };
+        let body = ForwardBody {
+            shard_id: entry.shard,
+            sender: Rc::clone(&run.sender),
+            origin: entry.batch.origin,
+            work: ForwardWork::Publish(payloads, entry.batch),
+        };
+        let chain = self
+            .orders
+            .rename_entry(entry.place, self.pending.next_token());
+        let forward = Unsent {
+            target,
+            body,
+            since: run.sent_at,
+        };
+        self.pending.insert(Pending::new(
+            forward,
+            run.sent_at,
+            entry.permit,
+            Some(chain),
+        ))
+    }
+}
+
+impl SentRun {
+    /// How many entries have had no answer.
+    pub(super) fn unanswered(&self) -> usize {
+        self.entries.iter().flatten().count()
+    }
+}

@@ -1,0 +1,113 @@
+//! Runs on a link: whether its peer reads them, their frames, and their answers.
+//!
+//! The peer is asked with an empty run, and only once the link is busy or a token is large. A peer that refuses the kind
+//! gets each publish as kind 22.
+
+use bytes::Bytes;
+use felix_uring_protocol::ids::TenantId;
+use felix_uring_protocol::machines::correlation::Family;
+use felix_uring_protocol::machines::outcome::ForwardKind;
+use felix_uring_protocol::machines::peer::{Request, StreamSlot};
+use felix_uring_protocol::wire::internal::{run_head, Credential, RunAnswer};
+
+use super::link::{Support, PROBE_BYTES};
+use super::{Link, LinkId, LinkPlace, Links, Requester};
+use crate::event_loop::context::Context;
+use crate::event_loop::host::Host;
+
+/// Such a token takes packets of its own, so a run pays on an idle link too: it names the token by a handle.
+const LARGE_TOKEN_BYTES: usize = 2 << 10;
+/// About the size of a run's frame before its sections, for the link's bound on bytes.
+const HEAD_BYTES: usize = 64;
+
+/// A run that is ready to be sent.
+pub(crate) struct OutgoingRun<'a> {
+    /// What the link calls it in answers.
+    pub token: u64,
+    pub stream: StreamSlot,
+    pub tenant: &'a TenantId,
+    pub credential: &'a Credential,
+    pub sections: &'a Bytes,
+}
+
+fn request_for(token: Requester, bytes: u32, stream: StreamSlot) -> Request<Requester> {
+    Request {
+        token,
+        family: Family::Publish,
+        kind: ForwardKind::Authorized,
+        bytes,
+        pin: Some(stream),
+    }
+}
+
+impl Links {
+    /// Whether the link's peer has said that it reads runs, and still answers.
+    pub(crate) fn takes_runs(&self, id: LinkId) -> bool {
+        let conn = self.links.get(id.0).and_then(|link| link.conn.as_ref());
+        conn.is_some_and(|conn| conn.runs == Support::Confirmed) && !self.is_silent(id)
+    }
+
+    /// Puts a run in flight and writes it. `None` if the link cannot do that at once; nothing was sent then.
+    pub(crate) fn send_run(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        id: LinkId,
+        run: &OutgoingRun<'_>,
+    ) -> Option<LinkPlace> {
+        let bytes = (HEAD_BYTES + run.sections.len()) as u32;
+        let place = self.take_place(cx, id, cx.tenant(run.tenant), bytes)?;
+        let request = request_for(Requester::Run(run.token), bytes, run.stream);
+        let Some(placed) = self.try_transmit(cx, id, &request) else {
+            self.release_place(place);
+            return None;
+        };
+        let conn = self.links.get_mut(id.0).and_then(|link| link.conn.as_mut());
+        let head = conn.and_then(|conn| {
+            let handles = &mut conn.handles[usize::from(placed.stream.0)];
+            let tenant = run.tenant.as_str();
+            let scratch = &mut self.scratch;
+            run_head(
+                scratch,
+                handles,
+                placed.correlation,
+                tenant,
+                run.credential,
+                run.sections,
+            )
+            .ok()
+        });
+        let frame = head.map(|head| [head, run.sections.clone(), Bytes::new()]);
+        self.write(cx, id, placed.stream, placed.correlation, frame);
+        Some(place)
+    }
+
+    /// The next answer to a run, with the run's token. The run itself ends with a [`super::ForwardEvent::RunEnded`].
+    pub(crate) fn poll_run_answer(&mut self) -> Option<(u64, RunAnswer)> {
+        self.run_answers.pop_front()
+    }
+
+    /// Asks the peer whether it reads runs, if that is worth it. Call it for a lone publish that a run could have carried.
+    pub(crate) fn ask_about_runs(
+        &mut self,
+        cx: &Context<impl Host>,
+        id: LinkId,
+        stream: StreamSlot,
+        credential: &Credential,
+    ) {
+        let Some(Link {
+            machine,
+            conn: Some(conn),
+            ..
+        }) = self.links.get_mut(id.0)
+        else {
+            return;
+        };
+        let is_worth_it = machine.in_flight() >= cx.limits.multi_publish_from
+            || credential.as_wire().len() >= LARGE_TOKEN_BYTES;
+        if conn.runs == Support::Unknown && is_worth_it {
+            conn.runs = Support::Asked;
+            let probe = request_for(Requester::RunProbe(conn.epoch), PROBE_BYTES, stream);
+            self.request(cx, id, probe);
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Carries runs of publishes between simulated brokers. Each entry meets the faults of a lone forward.
+
+use felix_uring_protocol::ids::Offset;
+use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_protocol::wire::internal::{
+    refusal, Credential, EntryAnswer, EntryOutcome, Extension, Kind, Run, RunAnswer, RunEntry, Text,
+};
+
+use super::peers::{encoded, forged_records, Wire, UNAWAITED};
+use super::Core;
+use crate::workload::token;
+
+impl Core {
+    pub(super) fn on_run(&mut self, mut wire: Wire<'_>, mut run: Run) {
+        assert!(
+            wire.env.network.reads_runs[wire.to],
+            "I41: a run for a peer that has refused the kind"
+        );
+        wire.env.judge.count("publish_runs", 1);
+        for entry in run.sections.iter().flat_map(|section| &section.entries) {
+            wire.env.judge.count("run_entries", 1);
+            self.note_attempt(&mut wire, entry.generation, &entry.payloads);
+        }
+        if let Some(token) = &wire.env.wiretap.token_of_runs {
+            run.credential = Credential::new(token).ok();
+        }
+        inject_refusals(&mut wire, &mut run);
+        // A run that has lost all its entries is still sent, because it may carry a credential.
+        wire.send_extension(Extension::Run(run.clone()));
+        if wire.forges() {
+            forge(&mut wire, run);
+        }
+    }
+}
+
+/// Sometimes answers the whole run, or some entries, in the owner's name. Those are taken out of the run.
+fn inject_refusals(wire: &mut Wire<'_>, run: &mut Run) {
+    let correlation = run.correlation;
+    if run.sections.len() > 1 && wire.sheds() {
+        let kind = Kind::AuthorizedForwardPublish;
+        let shed = refusal(kind, correlation, PeerCode::Overload, Offset(0), "shedding");
+        wire.answer(encoded(&shed));
+        run.correlation = UNAWAITED;
+        return run.sections.clear();
+    }
+    let mut entries = Vec::new();
+    for section in &mut run.sections {
+        section.entries.retain(|entry| {
+            let refused = made_up_answer(wire, entry);
+            entries.extend(refused.clone());
+            refused.is_none()
+        });
+    }
+    run.sections.retain(|section| !section.entries.is_empty());
+    if !entries.is_empty() {
+        let answer = Extension::RunAnswer(RunAnswer {
+            correlation,
+            is_last: false,
+            entries,
+        });
+        let [frame, ..] = answer.parts().expect("it fits");
+        wire.answer(frame);
+    }
+}
+
+fn made_up_answer(wire: &mut Wire<'_>, entry: &RunEntry) -> Option<EntryAnswer> {
+    let outcome = if wire.sheds() {
+        EntryOutcome::Refused {
+            code: PeerCode::Overload,
+            detail: Text::shortened("shedding"),
+        }
+    } else {
+        EntryOutcome::Redirected {
+            node_id: wire.false_owner()?,
+            generation: entry.generation,
+        }
+    };
+    Some(EntryAnswer {
+        id: entry.id,
+        outcome,
+    })
+}
+
+/// Repeats a run with a bad token, to test that the leader checks the token itself.
+fn forge(wire: &mut Wire<'_>, mut run: Run) {
+    // A credential replaces those from its handle on, and only the newest can be put back.
+    let Some(genuine) = run.credential.take() else {
+        return;
+    };
+    run.correlation = UNAWAITED;
+    run.credential = Credential::new(token(false)).ok();
+    for entry in run
+        .sections
+        .iter_mut()
+        .flat_map(|section| &mut section.entries)
+    {
+        entry.payloads = forged_records();
+    }
+    wire.send_extension(Extension::Run(run.clone()));
+    run.credential = Some(genuine);
+    run.sections.clear();
+    wire.send_extension(Extension::Run(run));
+}

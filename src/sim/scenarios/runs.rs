@@ -1,0 +1,375 @@
+//! Runs of publishes. Broker 0 leads six streams on three cores, and a client of the one core of broker 3 writes to all of
+//! them in each read.
+
+use felix_uring_protocol::catalog::etcd::values::Intent;
+use felix_uring_protocol::ids::ShardKind;
+
+use super::script::Setup;
+use crate::catalog::{Acknowledge, TENANTS};
+use crate::core::{CoreInput, HEALED_QUEUE_CAPACITY};
+use crate::workload::mint_with;
+use crate::world::World;
+
+scenarios! {
+    a_read_travels_as_one_run: Streams::quorum(),
+    a_read_travels_as_one_run_to_each_own_core: Streams::quorum(),
+    an_owner_without_runs_gets_lone_publishes: Streams::quorum(),
+    runs_meet_a_redirect: Streams::quorum(),
+    runs_meet_a_refusal_and_keep_their_order: Streams::quorum(),
+    a_run_loses_its_link: Streams::quorum(),
+    a_run_meets_a_full_disk: Streams::quorum(),
+    a_run_meets_a_full_queue_between_cores: Streams::quorum(),
+    a_run_needs_permission_for_each_stream: Streams::quorum(),
+    a_hung_core_holds_up_no_other_entry_of_a_run: Streams::quorum(),
+    a_shard_without_a_majority_holds_up_no_other_entry_of_a_run: Streams::one_at_quorum(),
+    runs_meet_hand_overs: Streams::on_etcd(),
+}
+
+const OWNER: usize = 0;
+const INGRESS: usize = 3;
+const STREAMS: usize = 6;
+const OWNER_CORES: usize = 3;
+
+struct Streams {
+    setup: Setup,
+    /// So many of the first streams acknowledge at `quorum`.
+    at_quorum: usize,
+}
+
+impl Streams {
+    fn quorum() -> Self {
+        Self {
+            setup: Setup {
+                replicas: 3,
+                ..Setup::quorum(4)
+            },
+            at_quorum: STREAMS,
+        }
+    }
+
+    fn one_at_quorum() -> Self {
+        Self {
+            at_quorum: 1,
+            ..Self::quorum()
+        }
+    }
+
+    fn on_etcd() -> Self {
+        Self {
+            setup: Setup::etcd(4),
+            ..Self::quorum()
+        }
+    }
+
+    fn world(self, seed: u64, is_shown: bool) -> World {
+        let mut shards = vec![(ShardKind::Stream, 0); STREAMS];
+        shards.push((ShardKind::Cache, 0));
+        let mut world = self.setup.stopped(seed, is_shown, &shards);
+        for shard in &mut world.env.catalog.shards[self.at_quorum..] {
+            shard.acknowledge = Acknowledge::Leader;
+        }
+        world.env.network.cores[OWNER] = OWNER_CORES;
+        world.env.tenancy.has_wide_limits = true;
+        if self.setup.is_on_etcd {
+            world.env.start_etcd();
+            world.boot_all();
+        } else {
+            (0..self.setup.nodes).for_each(|node| world.boot(node));
+        }
+        world
+    }
+}
+
+/// How the publishes have ended so far.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Ends {
+    stored: u64,
+    refused: u64,
+    unknown: u64,
+}
+
+impl Ends {
+    const NONE: Self = Self {
+        stored: 0,
+        refused: 0,
+        unknown: 0,
+    };
+
+    fn stored(publishes: usize) -> Self {
+        Self {
+            stored: publishes as u64,
+            ..Self::NONE
+        }
+    }
+}
+
+/// How the publishes end while `script` runs.
+fn ends_of(world: &mut World, script: impl FnOnce(&mut World)) -> Ends {
+    let counts = |world: &World| Ends {
+        stored: world.env.judge.acked_records,
+        refused: world.env.judge.refused,
+        unknown: world.env.judge.indeterminate,
+    };
+    let before = counts(world);
+    script(world);
+    let after = counts(world);
+    Ends {
+        stored: after.stored - before.stored,
+        refused: after.refused - before.refused,
+        unknown: after.unknown - before.unknown,
+    }
+}
+
+/// Has broker `node` read two publishes for each stream at once. Lets no time pass.
+fn send_read(world: &mut World, node: usize) {
+    let shards = (0..STREAMS).chain(0..STREAMS);
+    let mut requests = Vec::from_iter(shards.map(|shard| world.extra_requests(shard).remove(0)));
+    let last = requests.pop().expect("there are streams");
+    for request in requests {
+        world.nodes[node][0].send_request(&mut world.env, request);
+    }
+    world.input(node, CoreInput::Request(last));
+}
+
+/// The publishes of [`send_read`].
+const READ: usize = 2 * STREAMS;
+
+/// How a read through the ingress has ended after `ms`.
+fn read_for(world: &mut World, ms: u64) -> Ends {
+    ends_of(world, |world| {
+        send_read(world, INGRESS);
+        world.pass(ms);
+    })
+}
+
+/// Waits for the shards, and has the ingress connect and ask whether the owner reads runs.
+fn warm_up(world: &mut World) {
+    world.until(|world| (0..STREAMS).all(|shard| world.leads_openly(shard)));
+    world.pass(200);
+    assert_eq!(read_for(world, 300), Ends::stored(READ));
+    assert_eq!(world.counted("publish_runs"), 0);
+}
+
+fn streams_on_core_of(world: &World, shard: usize) -> usize {
+    let core_of = |shard| world.env.core_of(OWNER, shard);
+    (0..STREAMS)
+        .filter(|other| core_of(*other) == core_of(shard))
+        .count()
+}
+
+fn a_read_travels_as_one_run(world: &mut World) {
+    warm_up(world);
+    assert_eq!(read_for(world, 100), Ends::stored(READ));
+    let sent = ["publish_runs", "run_entries"].map(|what| world.counted(what));
+    assert_eq!(sent, [1, STREAMS as u64]);
+}
+
+fn a_read_travels_as_one_run_to_each_own_core(world: &mut World) {
+    warm_up(world);
+    let ends = ends_of(world, |world| {
+        send_read(world, OWNER);
+        let queued = |to| world.env.lane_load.get(&(OWNER, 0, to)).copied();
+        assert!((1..OWNER_CORES).any(|core| queued(core) == Some(1)));
+        assert!((1..OWNER_CORES).all(|core| queued(core) <= Some(1)));
+        world.pass(100);
+    });
+    assert_eq!(
+        ends,
+        Ends::stored(READ),
+        "I40: an entry has not reached its core"
+    );
+}
+
+fn an_owner_without_runs_gets_lone_publishes(world: &mut World) {
+    world.env.network.reads_runs[OWNER] = false;
+    warm_up(world);
+    assert_eq!(read_for(world, 100), Ends::stored(READ));
+}
+
+/// The ingress never learns that the first stream has moved.
+fn runs_meet_a_redirect(world: &mut World) {
+    warm_up(world);
+    let version = world.env.catalog.assign(0, 1, vec![0, 1, 2]);
+    for node in 0..INGRESS {
+        for core in 0..world.nodes[node].len() {
+            world.core_input(world.nodes[node][core].at, CoreInput::View(version));
+        }
+    }
+    world.until(|world| world.leads_openly(0));
+    let ends = ends_of(world, |world| {
+        for _ in 0..5 {
+            send_read(world, INGRESS);
+        }
+        world.pass(1_000);
+    });
+    assert_eq!(
+        ends,
+        Ends::stored(5 * READ),
+        "I40: a redirect is not followed"
+    );
+}
+
+/// Reads arrive while the refused entries of an earlier one wait for their retry, and must not pass them.
+fn runs_meet_a_refusal_and_keep_their_order(world: &mut World) {
+    warm_up(world);
+    let ends = ends_of(world, |world| {
+        world.env.disk_is_full[OWNER] = true;
+        send_read(world, INGRESS);
+        world.pass(8);
+        world.env.disk_is_full[OWNER] = false;
+        for _ in 0..10 {
+            send_read(world, INGRESS);
+            world.pass(2);
+        }
+        world.pass(1_000);
+    });
+    assert_eq!(ends, Ends::stored(11 * READ), "I39: a retry is overtaken");
+}
+
+fn a_run_loses_its_link(world: &mut World) {
+    warm_up(world);
+    let ends = ends_of(world, |world| {
+        send_read(world, INGRESS);
+        world.pass(1);
+        for conn in world.env.network.open_conns() {
+            world.env.drop_connection(conn);
+        }
+        world.pass(2_000);
+    });
+    let unknown = READ as u64;
+    assert_eq!(
+        ends,
+        Ends {
+            unknown,
+            ..Ends::NONE
+        },
+        "I38: a lost run has an outcome"
+    );
+    // The new connection has to be asked again, and knows no credential.
+    for _ in 0..2 {
+        assert_eq!(read_for(world, 500), Ends::stored(READ));
+    }
+    assert_eq!(world.counted("publish_runs"), 2);
+}
+
+fn a_run_meets_a_full_disk(world: &mut World) {
+    warm_up(world);
+    world.env.disk_is_full[OWNER] = true;
+    let refused = READ as u64;
+    assert_eq!(
+        read_for(world, 1_000),
+        Ends {
+            refused,
+            ..Ends::NONE
+        }
+    );
+    world.env.disk_is_full[OWNER] = false;
+    world.pass(2_000);
+    let runs = world.counted("publish_runs");
+    assert_eq!(read_for(world, 100), Ends::stored(READ));
+    assert_eq!(world.counted("publish_runs"), runs + 1);
+}
+
+/// Only the entries for the core that reads are stored.
+fn a_run_meets_a_full_queue_between_cores(world: &mut World) {
+    warm_up(world);
+    let own = (0..STREAMS).filter(|shard| world.env.core_of(OWNER, *shard) == 0);
+    let stored = 2 * own.count() as u64;
+    let ends = ends_of(world, |world| {
+        let add_load = |world: &mut World, load: fn(&mut usize)| {
+            for core in 1..OWNER_CORES {
+                load(world.env.lane_load.entry((OWNER, 0, core)).or_default());
+            }
+        };
+        add_load(world, |load| *load += HEALED_QUEUE_CAPACITY);
+        send_read(world, OWNER);
+        add_load(world, |load| *load -= HEALED_QUEUE_CAPACITY);
+        world.pass(100);
+    });
+    let refused = READ as u64 - stored;
+    assert_eq!(
+        ends,
+        Ends {
+            stored,
+            refused,
+            unknown: 0
+        },
+        "I40: a refused run has no answer"
+    );
+}
+
+fn a_run_needs_permission_for_each_stream(world: &mut World) {
+    warm_up(world);
+    let first = &world.env.catalog.shards[0].id;
+    let permission = format!("stream.publish:stream:{}", first.names().join("/"));
+    world.env.wiretap.token_of_runs = Some(mint_with(TENANTS[0], "narrow", vec![permission]));
+    let expected = Ends {
+        stored: 2,
+        refused: READ as u64 - 2,
+        unknown: 0,
+    };
+    assert_eq!(
+        read_for(world, 100),
+        expected,
+        "I37: a stream is written without permission"
+    );
+}
+
+fn a_hung_core_holds_up_no_other_entry_of_a_run(world: &mut World) {
+    warm_up(world);
+    let hung = 2 * streams_on_core_of(world, 0);
+    assert!(hung < READ);
+    world.hang_core(OWNER, world.env.core_of(OWNER, 0));
+    assert_eq!(
+        read_for(world, 50),
+        Ends::stored(READ - hung),
+        "I73: a core holds up others"
+    );
+    let ends = ends_of(world, |world| {
+        world.thaw(OWNER);
+        world.pass(50);
+    });
+    assert_eq!(ends, Ends::stored(hung));
+}
+
+fn a_shard_without_a_majority_holds_up_no_other_entry_of_a_run(world: &mut World) {
+    warm_up(world);
+    assert!(streams_on_core_of(world, 0) > 1);
+    world.kill(1);
+    world.kill(2);
+    assert_eq!(
+        read_for(world, 50),
+        Ends::stored(READ - 2),
+        "I73: a shard holds up others"
+    );
+    let ends = ends_of(world, |world| world.pass(6_000));
+    assert_eq!(
+        ends,
+        Ends {
+            unknown: 2,
+            ..Ends::NONE
+        }
+    );
+}
+
+fn runs_meet_hand_overs(world: &mut World) {
+    warm_up(world);
+    let is_drained = |world: &World| (0..STREAMS).all(|shard| world.leader(shard) != OWNER);
+    world.env.set_intent(OWNER, Intent::Draining);
+    let mut reads = 0;
+    let ends = ends_of(world, |world| {
+        while !is_drained(world) {
+            assert!(reads < 2_000, "I40: the drain does not end");
+            send_read(world, INGRESS);
+            reads += 1;
+            world.pass(20);
+        }
+        world.pass(3_000);
+    });
+    assert_eq!(
+        ends,
+        Ends::stored(reads * READ),
+        "I40: a hand-over fails publishes"
+    );
+    assert!(world.counted("publish_runs") >= reads as u64 / 2);
+}

@@ -1,0 +1,255 @@
+//! Runs (kind 0x4615), in which the small publishes of one read travel to their owner together.
+
+use std::collections::BTreeMap;
+
+use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};
+use felix_uring::ids::{CorrelationId, Generation};
+use felix_uring::wire::client::PublishOutcome;
+use felix_uring::wire::internal::{
+    AckMode, Credential, ErrorCode, ForwardPublish, Message, Payloads, ShardRef, Text,
+};
+use felix_uring_protocol::wire::internal::{EntryOutcome, Extension, Run, RunEntry, RunSection};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+
+use crate::support::brokers::{Brokers, FIRST, SECOND};
+use crate::support::client::{publish_frame, Client};
+use crate::support::dialler::{frame, PeerClient, PeerStream};
+
+/// A further stream that the first broker leads.
+const WIDE: &str = "wide";
+const WIDE_SHARDS: u32 = 6;
+
+/// Two brokers of two cores each. The first leads `FIRST` and the even shards of `WIDE`.
+fn brokers() -> Brokers {
+    Brokers::start_with(2, |spec| {
+        spec.cores_per_node = 2;
+        spec.streams
+            .push(ShardedSpec::new(WIDE, WIDE_SHARDS).led_by(&[0, 1]));
+    })
+}
+
+/// What an owner has said of a publish, apart from its offset.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Verdict {
+    Stored,
+    Refused(ErrorCode, Text),
+    Redirected(Text, Generation),
+}
+
+fn random_run(random: &mut StdRng, tokens: &[String]) -> Run {
+    let mut ids = 0..;
+    let mut sections = Vec::new();
+    for _ in 0..random.random_range(1..=4) {
+        let mut entries = Vec::new();
+        for id in ids.by_ref().take(random.random_range(1..=5)) {
+            let records = vec!["record"; random.random_range(1..=3)];
+            entries.push(RunEntry {
+                id,
+                shard: *[0, random.random_range(0..=WIDE_SHARDS)]
+                    .choose(random)
+                    .unwrap(),
+                generation: Generation(*[1, 1, 1, 1, 0, 2].choose(random).unwrap()),
+                payloads: Payloads::from_slices(records).unwrap(),
+            });
+        }
+        let stream = [FIRST, WIDE, WIDE, SECOND, "missing", ""].choose(random);
+        sections.push(RunSection {
+            namespace: Text::shortened(NAMESPACE),
+            stream: Text::shortened(stream.unwrap()),
+            entries,
+        });
+    }
+    Run {
+        correlation: CorrelationId(1),
+        tenant: Text::shortened(TENANT),
+        handle: 0,
+        credential: Credential::new(tokens.choose(random).unwrap()).ok(),
+        sections,
+    }
+}
+
+async fn send_run(stream: &mut PeerStream, run: &Run) {
+    let frame = Extension::Run(run.clone()).parts().unwrap().concat();
+    stream.send(frame).await;
+}
+
+/// The outcome of each entry by its id.
+async fn outcomes_of_run(stream: &mut PeerStream, run: &Run) -> BTreeMap<u8, EntryOutcome> {
+    send_run(stream, run).await;
+    let mut outcomes = BTreeMap::new();
+    loop {
+        let Extension::RunAnswer(answer) = stream.extension().await else {
+            panic!("a run got another answer");
+        };
+        for entry in answer.entries {
+            assert_eq!(
+                outcomes.insert(entry.id, entry.outcome),
+                None,
+                "answered twice"
+            );
+        }
+        if answer.is_last {
+            return outcomes;
+        }
+    }
+}
+
+async fn outcome_alone(
+    stream: &mut PeerStream,
+    run: &Run,
+    section: &RunSection,
+    entry: &RunEntry,
+) -> EntryOutcome {
+    let publish = Message::ForwardPublish(ForwardPublish {
+        correlation: CorrelationId(2),
+        shard: ShardRef {
+            tenant: run.tenant.clone(),
+            namespace: section.namespace.clone(),
+            stream: section.stream.clone(),
+            shard: entry.shard,
+            generation: entry.generation,
+        },
+        ack: AckMode::OnCommit,
+        payloads: entry.payloads.clone(),
+        credential: run.credential.clone(),
+    });
+    stream.send(frame(&publish)).await;
+    match stream.message().await {
+        Message::ForwardPublishOk { first_offset, .. } => EntryOutcome::Stored { first_offset },
+        Message::ForwardPublishError(refusal) => EntryOutcome::Refused {
+            code: refusal.code,
+            detail: refusal.detail,
+        },
+        Message::NotLeader(redirect) => EntryOutcome::Redirected {
+            node_id: redirect.node_id,
+            generation: redirect.generation,
+        },
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Follows the log ends, so that a stored publish can be held against the offset that it must have.
+#[derive(Default)]
+struct LogEnds(BTreeMap<(String, u32), u64>);
+
+impl LogEnds {
+    fn verdict(
+        &mut self,
+        section: &RunSection,
+        entry: &RunEntry,
+        outcome: EntryOutcome,
+    ) -> Verdict {
+        match outcome {
+            EntryOutcome::Stored { first_offset } => {
+                let end = self
+                    .0
+                    .entry((section.stream.as_str().into(), entry.shard))
+                    .or_default();
+                assert_eq!(first_offset.0, *end, "{entry:?} of {:?}", section.stream);
+                *end += entry.payloads.len() as u64;
+                Verdict::Stored
+            }
+            EntryOutcome::Refused { code, detail } => Verdict::Refused(code, detail),
+            EntryOutcome::Redirected {
+                node_id,
+                generation,
+            } => Verdict::Redirected(node_id, generation),
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_run_admits_exactly_what_lone_publishes_do() {
+    let brokers = brokers();
+    let peer = PeerClient::connect(&brokers, 1, 0).await;
+    let mut lone = peer.greeted("node-2").await;
+    let mut runs = peer.open().await;
+    let only = |permission: String| brokers.token_of(|claims| claims.perms = vec![permission]);
+    let tokens = [
+        brokers.token(),
+        only(format!(
+            "stream.publish:stream:{TENANT}/{NAMESPACE}/{FIRST}"
+        )),
+        only(format!("stream.publish:stream:{TENANT}/{NAMESPACE}/{WIDE}")),
+        only(format!("stream.subscribe:stream:{TENANT}/*")),
+        brokers.token_of(|claims| claims.exp = 1),
+    ];
+    let mut random = StdRng::seed_from_u64(1);
+    let mut ends = LogEnds::default();
+    let mut kinds = Vec::new();
+    for _ in 0..150 {
+        let run = random_run(&mut random, &tokens);
+        let entries = || {
+            let sections = run.sections.iter();
+            sections.flat_map(|section| section.entries.iter().map(move |entry| (section, entry)))
+        };
+        let mut outcomes = outcomes_of_run(&mut runs, &run).await;
+        let mut in_run = Vec::new();
+        for (section, entry) in entries() {
+            let outcome = outcomes.remove(&entry.id).expect("each entry is answered");
+            in_run.push(ends.verdict(section, entry, outcome));
+        }
+        let mut alone = Vec::new();
+        for (section, entry) in entries() {
+            let outcome = outcome_alone(&mut lone, &run, section, entry).await;
+            alone.push(ends.verdict(section, entry, outcome));
+        }
+        assert_eq!(in_run, alone, "{run:?}");
+        for verdict in alone {
+            if !kinds.contains(&verdict) {
+                kinds.push(verdict);
+            }
+        }
+    }
+    // Stored; redirected to either broker; unknown shard, newer generation, empty name; invalid token, no permission.
+    assert_eq!(kinds.len(), 8, "{kinds:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_run_that_cannot_be_read_closes_its_connection_and_stores_nothing() {
+    let brokers = brokers();
+    let whole = random_run(&mut StdRng::seed_from_u64(2), &[brokers.token()]);
+    let unknown_handle = Run {
+        credential: None,
+        ..whole.clone()
+    };
+    let mut repeated_id = whole;
+    repeated_id.sections.extend_from_within(..);
+    for run in [unknown_handle, repeated_id] {
+        let peer = PeerClient::connect(&brokers, 1, 0).await;
+        let mut stream = peer.greeted("node-2").await;
+        send_run(&mut stream, &run).await;
+        assert!(stream.next().await.is_err(), "the connection is closed");
+    }
+    let client = Client::connect(&brokers, 0).await;
+    let mut stream = client.stream(&brokers.token()).await;
+    assert_eq!(stream.must_publish(FIRST, "next").await, 0);
+}
+
+/// Large publishes travel alone, on other streams of the link than small ones.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_run_stays_behind_a_lone_publish_to_the_same_shard() {
+    const ROUNDS: u64 = 30;
+    let brokers = Brokers::start(2);
+    let client = Client::connect(&brokers, 0).await;
+    // With such a token the ingress asks for runs at once.
+    let token = brokers.token_of(|claims| claims.perms.extend(vec![claims.perms[0].clone(); 100]));
+    let mut stream = client.stream(&token).await;
+    let first = stream.must_publish(SECOND, "first").await + 1;
+    let large = "x".repeat(900_000);
+    for round in 0..ROUNDS {
+        let frames = [
+            publish_frame(2 * round, SECOND, &[&large]),
+            publish_frame(2 * round + 1, SECOND, &["small"]),
+        ];
+        stream.send(frames.concat()).await;
+        for _ in frames {
+            let ack = stream.answers.ack().await;
+            let offset = Some(first + ack.request_id);
+            assert_eq!(ack.outcome, PublishOutcome::Accepted { offset });
+        }
+    }
+    brokers.wait_metric(0, "felix_forward_runs_total", (ROUNDS - 1) as f64);
+}
