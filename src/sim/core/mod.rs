@@ -40,6 +40,8 @@ pub use views::{logs_of_shard, stream_of, ReaderAnswer};
 
 /// Capacity of a cross-core queue once the simulator has stopped injecting faults.
 pub(crate) const HEALED_QUEUE_CAPACITY: usize = 256;
+/// `peer-in-flight`, unless a run has wide limits.
+pub(crate) const NARROW_IN_FLIGHT: usize = 24;
 
 /// One core for the life of a process. Its disk, the `Journal`, survives restarts.
 pub struct Core {

@@ -8,9 +8,16 @@ use felix_uring_protocol::wire::internal::{
 
 use super::peers::{encoded, forged_records, Wire, UNAWAITED};
 use super::Core;
+use crate::scenarios::RunTamper;
 use crate::workload::token;
 
 impl Core {
+    /// How many forwarded requests their owners have acknowledged, also if their clients have not been told yet.
+    pub(crate) fn acked_forwards(&self) -> u64 {
+        let running = self.running.as_ref();
+        running.map_or(0, |running| running.metrics.forwards_acked.get())
+    }
+
     pub(super) fn on_run(&mut self, mut wire: Wire<'_>, mut run: Run) {
         assert!(
             wire.env.network.reads_runs[wire.to],
@@ -21,8 +28,10 @@ impl Core {
             wire.env.judge.count("run_entries", 1);
             self.note_attempt(&mut wire, entry.generation, &entry.payloads);
         }
-        if let Some(token) = &wire.env.wiretap.token_of_runs {
-            run.credential = Credential::new(token).ok();
+        match &wire.env.wiretap.runs {
+            Some(RunTamper::ReplaceToken(token)) => run.credential = Credential::new(token).ok(),
+            Some(RunTamper::RemoveEntries) => run.sections.clear(),
+            None => {}
         }
         inject_refusals(&mut wire, &mut run);
         // A run that has lost all its entries is still sent, because it may carry a credential.

@@ -172,7 +172,7 @@ pub(crate) fn default_settings(node_id: NodeId, cores: usize) -> Settings {
 pub(super) fn settings(node_id: NodeId, cores: usize, choices: &mut Choices) -> Settings {
     Settings {
         link_limits: LinkLimits {
-            in_flight: 24,
+            in_flight: super::NARROW_IN_FLIGHT,
             request_timeout: Duration::from_millis(*choices.pick(&[500, 5_000])),
             ..LinkLimits::default()
         },

@@ -51,7 +51,7 @@ mod stalls;
 mod traffic;
 mod trims;
 
-pub(super) use script::{Tamper, Wiretap};
+pub(super) use script::{RunTamper, Tamper, Wiretap};
 
 pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
     replication::ALL

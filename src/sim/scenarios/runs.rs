@@ -3,11 +3,13 @@
 
 use felix_uring_protocol::catalog::etcd::values::Intent;
 use felix_uring_protocol::ids::ShardKind;
+use felix_uring_protocol::wire::internal::Payloads;
 
-use super::script::Setup;
+use super::script::{RunTamper, Setup};
 use crate::catalog::{Acknowledge, TENANTS};
-use crate::core::{CoreInput, HEALED_QUEUE_CAPACITY};
-use crate::workload::mint_with;
+use crate::core::{CoreInput, HEALED_QUEUE_CAPACITY, NARROW_IN_FLIGHT};
+use crate::tenancy::Tenancy;
+use crate::workload::{mint_with, unmarked_record, Subject};
 use crate::world::World;
 
 scenarios! {
@@ -22,6 +24,12 @@ scenarios! {
     a_run_needs_permission_for_each_stream: Streams::quorum(),
     a_hung_core_holds_up_no_other_entry_of_a_run: Streams::quorum(),
     a_shard_without_a_majority_holds_up_no_other_entry_of_a_run: Streams::one_at_quorum(),
+    a_run_ends_without_an_answer_to_its_entries: Streams::quorum(),
+    a_run_has_a_bounded_size: Streams::quorum(),
+    runs_count_against_the_requests_in_flight: Streams::limited(|tenancy| tenancy.has_wide_limits = false),
+    runs_count_against_the_requests_of_the_owner: Streams::limited(|tenancy| tenancy.peer_inbound_in_flight = Some(1)),
+    runs_wait_for_their_window: Streams::limited(|tenancy| tenancy.has_narrow_windows = true),
+    no_run_goes_to_a_silent_owner: Streams::on_etcd(),
     runs_meet_hand_overs: Streams::on_etcd(),
 }
 
@@ -34,6 +42,7 @@ struct Streams {
     setup: Setup,
     /// So many of the first streams acknowledge at `quorum`.
     at_quorum: usize,
+    set_limits: fn(&mut Tenancy),
 }
 
 impl Streams {
@@ -44,12 +53,20 @@ impl Streams {
                 ..Setup::quorum(4)
             },
             at_quorum: STREAMS,
+            set_limits: |_| {},
         }
     }
 
     fn one_at_quorum() -> Self {
         Self {
             at_quorum: 1,
+            ..Self::quorum()
+        }
+    }
+
+    fn limited(set_limits: fn(&mut Tenancy)) -> Self {
+        Self {
+            set_limits,
             ..Self::quorum()
         }
     }
@@ -70,6 +87,7 @@ impl Streams {
         }
         world.env.network.cores[OWNER] = OWNER_CORES;
         world.env.tenancy.has_wide_limits = true;
+        (self.set_limits)(&mut world.env.tenancy);
         if self.setup.is_on_etcd {
             world.env.start_etcd();
             world.boot_all();
@@ -150,6 +168,10 @@ fn warm_up(world: &mut World) {
     assert_eq!(world.counted("publish_runs"), 0);
 }
 
+fn hang_owner(world: &mut World) {
+    (0..OWNER_CORES).for_each(|core| world.hang_core(OWNER, core));
+}
+
 fn streams_on_core_of(world: &World, shard: usize) -> usize {
     let core_of = |shard| world.env.core_of(OWNER, shard);
     (0..STREAMS)
@@ -169,7 +191,10 @@ fn a_read_travels_as_one_run_to_each_own_core(world: &mut World) {
     let ends = ends_of(world, |world| {
         send_read(world, OWNER);
         let queued = |to| world.env.lane_load.get(&(OWNER, 0, to)).copied();
-        assert!((1..OWNER_CORES).any(|core| queued(core) == Some(1)));
+        assert!(
+            (1..OWNER_CORES).any(|core| queued(core) == Some(1)),
+            "I40: no run goes to another core"
+        );
         assert!((1..OWNER_CORES).all(|core| queued(core) <= Some(1)));
         world.pass(100);
     });
@@ -226,14 +251,18 @@ fn runs_meet_a_refusal_and_keep_their_order(world: &mut World) {
     assert_eq!(ends, Ends::stored(11 * READ), "I39: a retry is overtaken");
 }
 
+/// The owner has the run, and stores it only after the connection is gone.
 fn a_run_loses_its_link(world: &mut World) {
     warm_up(world);
     let ends = ends_of(world, |world| {
+        hang_owner(world);
         send_read(world, INGRESS);
-        world.pass(1);
+        world.pass(10);
         for conn in world.env.network.open_conns() {
             world.env.drop_connection(conn);
         }
+        world.pass(600);
+        world.thaw(OWNER);
         world.pass(2_000);
     });
     let unknown = READ as u64;
@@ -302,7 +331,8 @@ fn a_run_needs_permission_for_each_stream(world: &mut World) {
     warm_up(world);
     let first = &world.env.catalog.shards[0].id;
     let permission = format!("stream.publish:stream:{}", first.names().join("/"));
-    world.env.wiretap.token_of_runs = Some(mint_with(TENANTS[0], "narrow", vec![permission]));
+    let token = mint_with(TENANTS[0], "narrow", vec![permission]);
+    world.env.wiretap.runs = Some(RunTamper::ReplaceToken(token));
     let expected = Ends {
         stored: 2,
         refused: READ as u64 - 2,
@@ -315,21 +345,28 @@ fn a_run_needs_permission_for_each_stream(world: &mut World) {
     );
 }
 
+/// How many publishes of a read the ingress knows to be stored after 50 ms. Its client gets acks only in order.
+fn known_to_be_stored(world: &mut World) -> usize {
+    let before = world.nodes[INGRESS][0].acked_forwards();
+    read_for(world, 50);
+    (world.nodes[INGRESS][0].acked_forwards() - before) as usize
+}
+
 fn a_hung_core_holds_up_no_other_entry_of_a_run(world: &mut World) {
     warm_up(world);
     let hung = 2 * streams_on_core_of(world, 0);
     assert!(hung < READ);
-    world.hang_core(OWNER, world.env.core_of(OWNER, 0));
-    assert_eq!(
-        read_for(world, 50),
-        Ends::stored(READ - hung),
-        "I73: a core holds up others"
-    );
     let ends = ends_of(world, |world| {
+        world.hang_core(OWNER, world.env.core_of(OWNER, 0));
+        assert_eq!(
+            known_to_be_stored(world),
+            READ - hung,
+            "I73: a core holds up others"
+        );
         world.thaw(OWNER);
         world.pass(50);
     });
-    assert_eq!(ends, Ends::stored(hung));
+    assert_eq!(ends, Ends::stored(READ));
 }
 
 fn a_shard_without_a_majority_holds_up_no_other_entry_of_a_run(world: &mut World) {
@@ -337,19 +374,115 @@ fn a_shard_without_a_majority_holds_up_no_other_entry_of_a_run(world: &mut World
     assert!(streams_on_core_of(world, 0) > 1);
     world.kill(1);
     world.kill(2);
-    assert_eq!(
-        read_for(world, 50),
-        Ends::stored(READ - 2),
-        "I73: a shard holds up others"
-    );
-    let ends = ends_of(world, |world| world.pass(6_000));
+    let ends = ends_of(world, |world| {
+        assert_eq!(
+            known_to_be_stored(world),
+            READ - 2,
+            "I73: a shard holds up others"
+        );
+        world.pass(6_000);
+    });
     assert_eq!(
         ends,
         Ends {
             unknown: 2,
-            ..Ends::NONE
+            ..Ends::stored(READ - 2)
         }
     );
+}
+
+fn a_run_ends_without_an_answer_to_its_entries(world: &mut World) {
+    warm_up(world);
+    world.env.wiretap.runs = Some(RunTamper::RemoveEntries);
+    let unknown = READ as u64;
+    assert_eq!(
+        read_for(world, 100),
+        Ends {
+            unknown,
+            ..Ends::NONE
+        },
+        "I38: an entry has an outcome that nobody gave"
+    );
+}
+
+/// The owner may be dead, so a publish that is sent would have an unknown outcome.
+fn no_run_goes_to_a_silent_owner(world: &mut World) {
+    warm_up(world);
+    world.env.cut_both_ways(INGRESS, OWNER, 10_000_000);
+    world.pass(1_800);
+    read_for(world, 100);
+    assert_eq!(
+        world.counted("publish_runs"),
+        0,
+        "I38: a run is sent to a silent broker"
+    );
+}
+
+/// Sends so many reads, each of them a run unless a limit holds it back.
+fn send_reads_to_hung_owner(world: &mut World, reads: usize) {
+    warm_up(world);
+    hang_owner(world);
+    for _ in 0..reads {
+        send_read(world, INGRESS);
+    }
+}
+
+fn runs_count_against_the_requests_in_flight(world: &mut World) {
+    send_reads_to_hung_owner(world, 2 * NARROW_IN_FLIGHT);
+    let runs = world.counted("publish_runs");
+    world.thaw(OWNER);
+    assert_eq!(
+        runs, NARROW_IN_FLIGHT as u64,
+        "I40: runs pass peer-in-flight"
+    );
+}
+
+fn runs_wait_for_their_window(world: &mut World) {
+    const READS: usize = 20;
+    send_reads_to_hung_owner(world, READS);
+    let entries = world.counted("run_entries") as usize;
+    world.thaw(OWNER);
+    assert!(
+        entries < READS * STREAMS / 2,
+        "I40: {entries} entries pass a full window"
+    );
+}
+
+/// With `peer-inbound-in-flight` at 1, a slow owner takes 16 requests and refuses further ones.
+fn runs_count_against_the_requests_of_the_owner(world: &mut World) {
+    send_reads_to_hung_owner(world, 20);
+    world.pass(1_500);
+    let ends = ends_of(world, |world| {
+        world.thaw(OWNER);
+        world.pass(1_000);
+    });
+    let expected = Ends {
+        refused: 4 * READ as u64,
+        ..Ends::stored(16 * READ)
+    };
+    assert_eq!(ends, expected, "I40: runs pass peer-inbound-in-flight");
+}
+
+fn a_run_has_a_bounded_size(world: &mut World) {
+    warm_up(world);
+    let conn = world.new_connection();
+    world.subscribers.scripted.push(conn);
+    world.nodes[INGRESS][0].authenticate(conn, 0, 0, Subject::Allowed);
+    // Five batches of 10 KB make two runs, and the sixth is too large for any.
+    for (shard, records) in [10, 10, 10, 10, 10, 40].into_iter().enumerate() {
+        let id = shard as u64;
+        let payloads = Payloads::from_slices(vec![unmarked_record(id, 1_000); records]);
+        world.nodes[INGRESS][0].send_publish(
+            &mut world.env,
+            conn,
+            shard,
+            id,
+            payloads.expect("they fit"),
+        );
+    }
+    world.pass(100);
+    let sent = ["publish_runs", "run_entries"].map(|what| world.counted(what));
+    assert_eq!(sent, [2, 5], "I40: a run is too large");
 }
 
 fn runs_meet_hand_overs(world: &mut World) {

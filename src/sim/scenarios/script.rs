@@ -29,14 +29,21 @@ pub(crate) enum Tamper {
     Append(Vec<ReplicateBody>),
 }
 
+/// What a script does to each run of publishes.
+#[derive(Debug, Clone)]
+pub(crate) enum RunTamper {
+    ReplaceToken(String),
+    /// The owner then sends a last answer that names no entry.
+    RemoveEntries,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Wiretap {
     /// What to do to a batch, by its follower, its log, and whether it has records.
     rules: BTreeMap<(usize, SimLog, bool), Tamper>,
     /// The number of replication requests that leaders have sent.
     pub requests: u64,
-    /// The token that replaces the credential of each run of publishes.
-    pub token_of_runs: Option<String>,
+    pub runs: Option<RunTamper>,
 }
 
 impl Wiretap {

@@ -238,12 +238,12 @@ async fn a_run_stays_behind_a_lone_publish_to_the_same_shard() {
     let token = brokers.token_of(|claims| claims.perms.extend(vec![claims.perms[0].clone(); 100]));
     let mut stream = client.stream(&token).await;
     let first = stream.must_publish(SECOND, "first").await + 1;
-    let large = "x".repeat(900_000);
-    for round in 0..ROUNDS {
-        let frames = [
-            publish_frame(2 * round, SECOND, &[&large]),
-            publish_frame(2 * round + 1, SECOND, &["small"]),
-        ];
+    // The first of these takes many reads, and the second mostly shares one with its neighbours.
+    let large = [900_000, 40_000].map(|bytes| "x".repeat(bytes));
+    let records = [&large[0], "small", "small", &large[1], "small"];
+    let mut ids = 0..;
+    for _ in 0..ROUNDS {
+        let frames = records.map(|record| publish_frame(ids.next().unwrap(), SECOND, &[record]));
         stream.send(frames.concat()).await;
         for _ in frames {
             let ack = stream.answers.ack().await;
@@ -251,5 +251,5 @@ async fn a_run_stays_behind_a_lone_publish_to_the_same_shard() {
             assert_eq!(ack.outcome, PublishOutcome::Accepted { offset });
         }
     }
-    brokers.wait_metric(0, "felix_forward_runs_total", (ROUNDS - 1) as f64);
+    brokers.wait_metric(0, "felix_forward_runs_total", ROUNDS as f64);
 }

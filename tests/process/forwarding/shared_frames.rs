@@ -1,4 +1,4 @@
-//! Tests of the *shared frames* (kinds 0x4611 and 0x4614), which carry several small forwarded publishes to one stream.
+//! Tests of the *shared frames* (kinds 0x4611 and 0x4614), in which brokers before 0.6.0 forward several small publishes.
 
 use std::time::Duration;
 

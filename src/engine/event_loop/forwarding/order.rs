@@ -296,6 +296,35 @@ mod tests {
     }
 
     #[test]
+    fn an_entry_follows_its_chain_to_another_stream_only_while_that_has_forwards() {
+        let mut orders = ForwardOrders::default();
+        let to = NodeId::new("node-2").unwrap();
+        let usual = StreamSlot(0);
+        let (chain, _) = orders.begin(key(), 1, &to);
+        orders.note_slot(chain, StreamSlot(3));
+        let (entry, stream) = orders.try_begin_entry(key(), &to, usual).unwrap();
+        assert_eq!(stream, StreamSlot(3));
+        orders.on_finished(chain, 1, true);
+        orders.on_entry_stored(entry);
+        assert_eq!(orders.try_begin_entry(key(), &to, usual).unwrap().1, usual);
+        // A forward that comes later follows the entry.
+        let (chain, _) = orders.begin(key(), 2, &to);
+        assert_eq!(orders.pin(chain, 2), Some(usual));
+    }
+
+    #[test]
+    fn a_refused_entry_is_not_sent_again_behind_one_that_is_stored() {
+        let mut orders = ForwardOrders::default();
+        let to = NodeId::new("node-2").unwrap();
+        let mut begin = || orders.try_begin_entry(key(), &to, StreamSlot(0)).unwrap().0;
+        let [earlier, later] = [begin(), begin()];
+        orders.on_entry_stored(later);
+        let chain = orders.rename_entry(earlier, 1);
+        orders.on_refused(chain, 1);
+        assert_eq!(orders.on_retry(chain, 1, &to), Turn::GiveUp);
+    }
+
+    #[test]
     fn what_waits_for_a_retry_goes_with_it_and_not_after_its_answer() {
         let mut orders = ForwardOrders::default();
         let to = NodeId::new("node-2").unwrap();

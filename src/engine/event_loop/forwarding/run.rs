@@ -123,22 +123,18 @@ impl<'a> OpenRuns<'a> {
     #[inline]
     fn link_for(
         &self,
-        cx: &mut Context<impl Host>,
-        links: &mut Links,
+        cx: &Context<impl Host>,
+        links: &Links,
         publish: &Publish<'_>,
     ) -> Option<LinkId> {
         if publish.payloads.as_wire().len() > MAX_ENTRY_BYTES {
             return None;
         }
         let owner = publish.route.leader;
-        if let Some(run) = self.runs.iter().find(|run| run.owner == owner) {
-            return Some(run.link);
+        match self.runs.iter().find(|run| run.owner == owner) {
+            Some(run) => Some(run.link),
+            None => links.link_for_runs(cx.node_id(owner)),
         }
-        let node = cx.node_id(owner).clone();
-        if node == cx.me {
-            return None;
-        }
-        links.open(cx, &node).filter(|link| links.takes_runs(*link))
     }
 
     /// The run that takes an entry of `bytes` for this stream of the owner's link.

@@ -4,7 +4,7 @@
 //! gets each publish as kind 22.
 
 use bytes::Bytes;
-use felix_uring_protocol::ids::TenantId;
+use felix_uring_protocol::ids::{NodeId, TenantId};
 use felix_uring_protocol::machines::correlation::Family;
 use felix_uring_protocol::machines::outcome::ForwardKind;
 use felix_uring_protocol::machines::peer::{Request, StreamSlot};
@@ -41,10 +41,11 @@ fn request_for(token: Requester, bytes: u32, stream: StreamSlot) -> Request<Requ
 }
 
 impl Links {
-    /// Whether the link's peer has said that it reads runs, and still answers.
-    pub(crate) fn takes_runs(&self, id: LinkId) -> bool {
-        let conn = self.links.get(id.0).and_then(|link| link.conn.as_ref());
-        conn.is_some_and(|conn| conn.runs == Support::Confirmed) && !self.is_silent(id)
+    /// The link to a broker that has said that it reads runs, and still answers.
+    pub(crate) fn link_for_runs(&self, node: &NodeId) -> Option<LinkId> {
+        let id = *self.by_node.get(node)?;
+        let conn = self.links.get(id.0)?.conn.as_ref()?;
+        (conn.runs == Support::Confirmed && !self.is_silent(id)).then_some(id)
     }
 
     /// Puts a run in flight and writes it. `None` if the link cannot do that at once; nothing was sent then.
