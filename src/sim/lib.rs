@@ -53,6 +53,8 @@ pub mod reports;
 mod rot;
 mod scenarios;
 pub mod seeds;
+#[cfg(test)]
+mod short_way;
 pub mod storage;
 pub mod subscribers;
 mod successions;

@@ -59,14 +59,18 @@ impl<H: Host> EventLoop<H> {
         self.serve_in_order(writes);
     }
 
-    #[inline]
-    fn serve_in_order(&mut self, writes: impl IntoIterator<Item = (Ticket, Request)>) {
+    fn serve_in_order(&mut self, writes: Vec<(Ticket, Request)>) {
         for (ticket, request) in writes {
-            // The leader may have held an earlier one, and released it at once.
-            while let Some((ticket, earlier)) = self.leader.poll_released() {
-                self.serve_now(ticket, earlier);
-            }
+            self.serve_released();
             self.serve_now(ticket, request);
+        }
+    }
+
+    /// Call it before each of several writes: the leader may have held an earlier one, and released it at once.
+    #[inline]
+    pub(super) fn serve_released(&mut self) {
+        while let Some((ticket, earlier)) = self.leader.poll_released() {
+            self.serve_now(ticket, earlier);
         }
     }
 
@@ -76,7 +80,8 @@ impl<H: Host> EventLoop<H> {
         }
         let shard = Arc::clone(&request.shard);
         if let Some(request) = self.pass_leader(ticket, request) {
-            self.cx.count_write(ticket, &request);
+            self.cx
+                .count_write(ticket, &shard, request.work.held_bytes());
             return self.execute(ticket, request);
         }
         // The leader holds the write. The later ones have to wait in the same queue, or they would overtake it.
@@ -147,10 +152,10 @@ impl<H: Host> EventLoop<H> {
     }
 
     /// Serves a request whose tenant has its turn, unless it has to wait for its shard or its window.
-    fn serve_now(&mut self, ticket: Ticket, request: Request) {
+    pub(super) fn serve_now(&mut self, ticket: Ticket, request: Request) {
         // What follows concerns one shard, so a run passes it entry by entry.
-        if let Work::Run(_) = request.work {
-            return self.execute(ticket, request);
+        if let Work::Run(run) = &request.work {
+            return self.serve_run(ticket, &request, run);
         }
         if self.cx.is_overdue(&request) {
             return self.cx.refuse_overdue(ticket);
@@ -162,7 +167,8 @@ impl<H: Host> EventLoop<H> {
         let Some(request) = self.pass_leader(ticket, request) else {
             return;
         };
-        if is_write && !self.cx.admit_write(ticket, &request) {
+        let bytes = request.work.held_bytes();
+        if is_write && !self.cx.admit_write(ticket, &request.shard, bytes) {
             return self.cx.defer_write(ticket, request);
         }
         self.execute(ticket, request);
@@ -190,20 +196,9 @@ impl<H: Host> EventLoop<H> {
         };
         let accepted = match request.work {
             Work::Append(payloads, grant) => {
-                logs.handle_append(cx, ticket, &shard, generation, payloads, grant)
+                logs.handle_append(cx, ticket, &shard, generation, &payloads, &grant)
             }
-            Work::Run(run) => {
-                let ticket_of = cx.begin_run(ticket, &run);
-                return self.serve_in_order(run.entries.into_iter().map(|entry| {
-                    let append = Request {
-                        shard: entry.shard,
-                        generation: entry.generation,
-                        work: Work::Append(entry.payloads, Arc::clone(&run.grant)),
-                        ..request
-                    };
-                    (ticket_of(entry.id), append)
-                }));
-            }
+            Work::Run(_) => unreachable!("`serve_now` takes a run apart"),
             Work::Stream(op, grant) => {
                 let request = StreamRequest {
                     ticket,
@@ -360,6 +355,7 @@ impl<H: Host> EventLoop<H> {
         self.cx.storage.poll_completions(&mut completions);
         self.cx.note_device_progress();
         if !completions.is_empty() {
+            self.cx.prefetch_writers(&completions);
             self.copy_commit_totals();
         }
         for done in completions.drain(..) {

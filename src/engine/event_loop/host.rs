@@ -157,9 +157,11 @@ pub struct Limits {
     pub expire_quantum: usize,
     /// A larger batch is appended in pieces of this size.
     pub bulk_piece_bytes: usize,
+    /// Whether the entries of runs may take their short way. The simulator also runs without it, to compare.
+    pub has_short_appends: bool,
     /// Unanswered replication bytes of one leader's connection.
     pub peer_replication_bytes: usize,
-    /// With so many requests in flight, a link asks its peer whether publishes or batches may share frames.
+    /// With so many requests in flight, a link asks its peer whether it reads runs, or frames of several batches.
     pub multi_publish_from: usize,
     /// The bytes of writes that are admitted before anything is known of how fast they are answered.
     pub first_window_bytes: usize,
@@ -193,6 +195,7 @@ impl Default for Limits {
             counter_compaction: CompactionLimits::COUNTERS,
             expire_quantum: 1024,
             bulk_piece_bytes: 1 << 20,
+            has_short_appends: true,
             peer_replication_bytes: felix_uring_protocol::limits::PEER_REPLICATION_BYTES,
             multi_publish_from: 8,
             first_window_bytes: 2 << 20,

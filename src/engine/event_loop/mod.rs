@@ -27,6 +27,7 @@ mod peers;
 mod repair;
 mod replication;
 mod report;
+mod runs;
 mod settings;
 mod stall;
 mod stop;

@@ -34,6 +34,8 @@ pub fn shard_for_key(key: Option<&[u8]>, shards: u32, routing: Routing) -> u32 {
     }
     let hash = key_hash(key);
     match routing {
+        // The same remainder without a division, which takes longer than the hash.
+        Routing::Modulo if shards.is_power_of_two() => hash as u32 & (shards - 1),
         // The remainder is below `shards`, so it fits.
         Routing::Modulo => (hash % u64::from(shards)) as u32,
         Routing::JumpHash => jump(hash, shards),

@@ -272,6 +272,8 @@ impl Core {
         if env.tenancy.has_wide_limits {
             limits.bulk_piece_bytes = 1 << 20;
         }
+        #[cfg(test)]
+        crate::short_way::apply(&mut limits);
         if env.tenancy.has_narrow_windows {
             limits.first_window_bytes = 100;
         }

@@ -6,7 +6,7 @@ use felix_uring_protocol::ids::ShardKind;
 use felix_uring_protocol::wire::internal::Payloads;
 
 use super::script::{RunTamper, Setup};
-use crate::catalog::{Acknowledge, TENANTS};
+use crate::catalog::{node_index, Acknowledge, TENANTS};
 use crate::core::{CoreInput, HEALED_QUEUE_CAPACITY, NARROW_IN_FLIGHT};
 use crate::tenancy::Tenancy;
 use crate::workload::{mint_with, unmarked_record, Subject};
@@ -30,6 +30,10 @@ scenarios! {
     runs_count_against_the_requests_of_the_owner: Streams::limited(|tenancy| tenancy.peer_inbound_in_flight = Some(1)),
     runs_wait_for_their_window: Streams::limited(|tenancy| tenancy.has_narrow_windows = true),
     no_run_goes_to_a_silent_owner: Streams::on_etcd(),
+    a_run_waits_too_long_for_its_turn: Streams { cache_tenant: 1, ..Streams::limited(|tenancy| tenancy.holds_writes = true) },
+    a_run_meets_a_new_generation: Streams { cache_tenant: 1, ..Streams::on_etcd() },
+    a_run_meets_followers_without_room: Streams::on_etcd(),
+    runs_meet_a_sole_holder_that_was_just_promoted: Streams { at_quorum: 0, ..Streams::on_etcd() },
     runs_meet_hand_overs: Streams::on_etcd(),
 }
 
@@ -42,6 +46,8 @@ struct Streams {
     setup: Setup,
     /// So many of the first streams acknowledge at `quorum`.
     at_quorum: usize,
+    /// The tenant of the cache. Beside a second tenant, requests wait where they would be refused.
+    cache_tenant: usize,
     set_limits: fn(&mut Tenancy),
 }
 
@@ -53,6 +59,7 @@ impl Streams {
                 ..Setup::quorum(4)
             },
             at_quorum: STREAMS,
+            cache_tenant: 0,
             set_limits: |_| {},
         }
     }
@@ -80,7 +87,7 @@ impl Streams {
 
     fn world(self, seed: u64, is_shown: bool) -> World {
         let mut shards = vec![(ShardKind::Stream, 0); STREAMS];
-        shards.push((ShardKind::Cache, 0));
+        shards.push((ShardKind::Cache, self.cache_tenant));
         let mut world = self.setup.stopped(seed, is_shown, &shards);
         for shard in &mut world.env.catalog.shards[self.at_quorum..] {
             shard.acknowledge = Acknowledge::Leader;
@@ -170,6 +177,18 @@ fn warm_up(world: &mut World) {
 
 fn hang_owner(world: &mut World) {
     (0..OWNER_CORES).for_each(|core| world.hang_core(OWNER, core));
+}
+
+/// Runs `script` while the queues from the owner's first core to its others are full.
+fn with_full_queues(world: &mut World, script: impl FnOnce(&mut World)) {
+    let queues = || (1..OWNER_CORES).map(|core| (OWNER, 0, core));
+    for queue in queues() {
+        *world.env.lane_load.entry(queue).or_default() += HEALED_QUEUE_CAPACITY;
+    }
+    script(world);
+    for queue in queues() {
+        *world.env.lane_load.entry(queue).or_default() -= HEALED_QUEUE_CAPACITY;
+    }
 }
 
 fn streams_on_core_of(world: &World, shard: usize) -> usize {
@@ -305,14 +324,7 @@ fn a_run_meets_a_full_queue_between_cores(world: &mut World) {
     let own = (0..STREAMS).filter(|shard| world.env.core_of(OWNER, *shard) == 0);
     let stored = 2 * own.count() as u64;
     let ends = ends_of(world, |world| {
-        let add_load = |world: &mut World, load: fn(&mut usize)| {
-            for core in 1..OWNER_CORES {
-                load(world.env.lane_load.entry((OWNER, 0, core)).or_default());
-            }
-        };
-        add_load(world, |load| *load += HEALED_QUEUE_CAPACITY);
-        send_read(world, OWNER);
-        add_load(world, |load| *load -= HEALED_QUEUE_CAPACITY);
+        with_full_queues(world, |world| send_read(world, OWNER));
         world.pass(100);
     });
     let refused = READ as u64 - stored;
@@ -483,6 +495,77 @@ fn a_run_has_a_bounded_size(world: &mut World) {
     world.pass(100);
     let sent = ["publish_runs", "run_entries"].map(|what| world.counted(what));
     assert_eq!(sent, [2, 5], "I40: a run is too large");
+}
+
+/// The first read fills its tenant's share of the disks, which hang. The second is overdue when its turn comes.
+fn a_run_waits_too_long_for_its_turn(world: &mut World) {
+    send_reads_to_hung_owner(world, 1);
+    let ends = ends_of(world, |world| {
+        world.pass(10);
+        send_read(world, OWNER);
+        world.pass(4_900);
+        world.thaw(OWNER);
+        world.pass(1_000);
+    });
+    assert_eq!(ends.refused, READ as u64, "I40: an overdue run is served");
+}
+
+/// A shard gets a new generation under the same leader while a run for it waits between two cores.
+fn a_run_meets_a_new_generation(world: &mut World) {
+    warm_up(world);
+    let shard = (0..STREAMS).find(|shard| world.env.core_of(OWNER, *shard) != 0);
+    let shard = shard.expect("the streams are on several cores");
+    let generation = |world: &World| world.env.catalog.current(shard).generation;
+    let before = generation(world);
+    let ends = ends_of(world, |world| {
+        with_full_queues(world, |world| {
+            send_read(world, OWNER);
+            world.env.edit_state(shard, |state| state.generation.0 += 1);
+            world.until(|world| generation(world) > before);
+            world.pass(500);
+        });
+        world.pass(500);
+    });
+    assert_eq!(
+        ends,
+        Ends::stored(READ),
+        "I40: a new generation fails a run"
+    );
+}
+
+fn a_run_meets_followers_without_room(world: &mut World) {
+    warm_up(world);
+    world.env.disk_is_full[1..INGRESS].fill(true);
+    read_for(world, 7_000);
+    let refused = READ as u64;
+    assert_eq!(
+        read_for(world, 1_000),
+        Ends {
+            refused,
+            ..Ends::NONE
+        },
+        "I40: a run is taken that cannot be committed"
+    );
+}
+
+/// The former leader may still hold a lease, although the shard has no follower any more that could tell.
+fn runs_meet_a_sole_holder_that_was_just_promoted(world: &mut World) {
+    warm_up(world);
+    let successor = node_index(&world.env.state(0).in_sync[0].node);
+    world.kill(OWNER);
+    world.env.end_registration(OWNER);
+    world.until(|world| world.leader(0) == successor);
+    world.env.edit_spec(0, |spec| spec.replicas = 1);
+    world.env.set_goal(0, &[successor], true);
+    world.until(|world| world.env.state(0).replicas.len() == 1);
+    world.pass(100);
+    assert_eq!(
+        world.publish(successor, 1),
+        0,
+        "I56: a run is served within the former lease"
+    );
+    world.pass(3_000);
+    assert_eq!(world.publish(successor, 1), 1);
 }
 
 fn runs_meet_hand_overs(world: &mut World) {

@@ -181,7 +181,7 @@ impl<H: Host> Stream<'_, H> {
     }
 
     /// Whether a request for the shard is a forward. One to this broker itself is tried again if the shard moves.
-    #[inline]
+    #[inline(always)]
     pub(super) fn must_forward(
         &self,
         router: &Router<'_>,

@@ -193,7 +193,11 @@ impl Work {
     pub(crate) fn has_timeout(&self) -> bool {
         matches!(
             self,
-            Self::Append(..) | Self::Stream(..) | Self::Cache(..) | Self::Group { .. }
+            Self::Append(..)
+                | Self::Run(_)
+                | Self::Stream(..)
+                | Self::Cache(..)
+                | Self::Group { .. }
         )
     }
 

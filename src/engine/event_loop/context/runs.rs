@@ -1,7 +1,7 @@
 //! Runs: the publishes that one read of a client holds for the shards of one core, as one request.
 //!
 //! A run crosses to that core and takes its tenant's turn as a whole. There each *entry*, a batch for one shard, is served
-//! like a lone publish, under a ticket that points here. The entries that end in one turn share a reply, so a shard that
+//! under a ticket that points here. The entries that end in one turn share a reply, so a shard that
 //! stalls holds up no other.
 //!
 //! Invariant INV-2, for runs: each entry is in exactly one reply, and the last reply says so.

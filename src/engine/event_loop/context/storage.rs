@@ -14,7 +14,8 @@ use felix_uring_protocol::machines::stream::{HeadTrim, Labels, PlainRun};
 use felix_uring_protocol::wire::internal::FetchAnswer;
 use storage_uring::format::record::RECORD_HEADER_BYTES;
 use storage_uring::{
-    AppendError, ControlEvent, LogError, LogKind, LogName, LogRef, ReadBatch, ReadError, ReserveUse,
+    AppendError, Completion, ControlEvent, LogError, LogKind, LogName, LogRef, ReadBatch,
+    ReadError, ReserveUse,
 };
 
 use super::{Context, Failure, Slots, StreamReply, Ticket, WatchRead};
@@ -388,6 +389,13 @@ impl<H: Host> Context<H> {
             .storage
             .patch(at, time_us, records, &labels.runs(), token);
         queued.inspect_err(|_| self.cancel_write(token))
+    }
+
+    /// Loads the writers of these completions into the CPU's cache. In a loop this short the misses overlap.
+    pub(crate) fn prefetch_writers(&self, completions: &[Completion]) {
+        for done in completions {
+            self.io.writes.prefetch(done.token);
+        }
     }
 
     /// Call it when the write has completed.

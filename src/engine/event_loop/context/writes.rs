@@ -71,29 +71,29 @@ impl<H: Host> Context<H> {
 
     /// Counts a write until its reply. False if its window is full.
     #[inline]
-    pub(crate) fn admit_write(&mut self, ticket: Ticket, request: &Request) -> bool {
-        if self.writes.admission.try_pass(request.work.held_bytes()) {
+    pub(crate) fn admit_write(
+        &mut self,
+        ticket: Ticket,
+        shard: &Arc<ShardId>,
+        bytes: usize,
+    ) -> bool {
+        if self.writes.admission.try_pass(bytes) {
             return true;
         }
-        let shard = &request.shard;
         if self.writes.admission.needs_path(shard) {
             self.writes.admission.set_path(shard, self.path_of(shard));
         }
         // A write to a shard that has moved goes on, to be refused at once.
         let is_admitted = self.writes.admission.has_room(shard) || !self.is_leader(shard);
         if is_admitted {
-            self.count_write(ticket, request);
+            self.count_write(ticket, shard, bytes);
         }
         is_admitted
     }
 
     /// Counts a write for which there is room.
-    pub(crate) fn count_write(&mut self, ticket: Ticket, request: &Request) {
-        let bytes = request.work.held_bytes();
-        let permit = self
-            .writes
-            .admission
-            .admit(&request.shard, bytes, self.mono);
+    pub(crate) fn count_write(&mut self, ticket: Ticket, shard: &Arc<ShardId>, bytes: usize) {
+        let permit = self.writes.admission.admit(shard, bytes, self.mono);
         self.writes.permits.insert(ticket, permit);
     }
 

@@ -3,8 +3,9 @@
 //! A chain exists only while it has forwards. Its place is used again at once, while the CPU still has it in its cache.
 
 use std::collections::hash_map::Entry;
+use std::hash::{BuildHasher, BuildHasherDefault};
 
-use felix_uring_protocol::catalog::NameMap;
+use felix_uring_protocol::catalog::{NameHasher, NameMap};
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_protocol::machines::forward_order::{OrderChain, Turn};
 use felix_uring_protocol::machines::peer::StreamSlot;
@@ -13,18 +14,14 @@ use crate::transport::{ConnId, StreamId};
 
 /// A client stream and a shard: what is forwarded for it stays in order.
 ///
-/// It has a hash in place of the shard's names. Shards whose hashes collide share a chain, which keeps the order of each.
+/// It is only their hash, which keeps the table of chains small. Two that collide share a chain, which keeps the order of each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct OrderKey {
-    origin: (ConnId, StreamId),
-    shard: u64,
-}
+pub(super) struct OrderKey(u64);
 
 impl OrderKey {
     #[inline]
     pub(super) fn new(origin: (ConnId, StreamId), shard: &ShardId) -> Self {
-        let shard = shard.stream_digest() ^ u64::from(shard.shard);
-        Self { origin, shard }
+        Self(BuildHasherDefault::<NameHasher>::new().hash_one((origin, shard)))
     }
 }
 
@@ -139,7 +136,7 @@ impl ForwardOrders {
     }
 
     /// The chain of `key`, and whether it is new. A new one has `first` in it.
-    #[inline]
+    #[inline(always)]
     fn find_or_start(&mut self, key: OrderKey, first: Lone) -> (ChainId, bool) {
         let vacant = match self.by_key.entry(key) {
             Entry::Vacant(vacant) => vacant,

@@ -7,7 +7,6 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use felix_uring_protocol::catalog::{NodeIdx, ShardRoute};
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use felix_uring_protocol::machines::admission::Permit;
@@ -16,7 +15,9 @@ use felix_uring_protocol::machines::forward_order::Turn;
 use felix_uring_protocol::machines::outcome::{ForwardKind, SendResult, Target, UnknownCause};
 use felix_uring_protocol::machines::peer::StreamSlot;
 use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::wire::internal::{EntryOutcome, Payloads, RunAnswer, RunWriter};
+use felix_uring_protocol::wire::internal::{
+    EntryOutcome, OutgoingSection, Payloads, RunAnswer, RunEntry,
+};
 
 use super::admission::{Admitted, Unsent};
 use super::order::{EntryPlace, OrderKey};
@@ -31,8 +32,6 @@ use crate::transport::{ConnId, StreamId};
 
 /// A larger batch gains too little to be worth a copy, and travels alone.
 pub(super) const MAX_ENTRY_BYTES: usize = 32 << 10;
-/// What a run reserves for an entry beyond its payloads.
-const ENTRY_ROOM_BYTES: usize = 32;
 
 /// A client's batch that has to be forwarded.
 pub(crate) struct Publish<'a> {
@@ -74,33 +73,31 @@ struct OpenRun {
     owner: NodeIdx,
     link: LinkId,
     stream: StreamSlot,
-    writer: RunWriter,
-    entries: Vec<Option<Entry>>,
+    bytes: usize,
+    sections: Vec<OutgoingSection>,
+    waiting: Vec<Option<Waiting>>,
 }
 
-struct Entry {
-    shard: Arc<ShardId>,
-    generation: Generation,
-    /// Where its payloads lie in the run's sections.
-    payloads_at: usize,
+/// What waits for the answer to an entry.
+struct Waiting {
     batch: ClientBatch,
+    generation: Generation,
     permit: Option<Box<Permit>>,
     place: EntryPlace,
 }
 
-/// What the entries of a run have in common.
-struct Shared {
+/// What a run has sent. It is kept for the entries that are tried again.
+struct Content {
     owner: NodeId,
     sender: Rc<Sender>,
     sent_at: MonoTime,
-    /// As they were sent. An entry takes its payloads from here for a retry.
-    sections: Bytes,
+    sections: Vec<OutgoingSection>,
 }
 
 pub(super) struct SentRun {
-    shared: Rc<Shared>,
-    /// By id. One that has been answered is `None`.
-    entries: Vec<Option<Entry>>,
+    content: Rc<Content>,
+    /// By the id of the entry. One that has been answered is `None`.
+    waiting: Vec<Option<Waiting>>,
     place: LinkPlace,
 }
 
@@ -137,26 +134,19 @@ impl<'a> OpenRuns<'a> {
         }
     }
 
-    /// The run that takes an entry of `bytes` for this stream of the owner's link.
+    /// The run that takes the next entry for this stream of the owner's link.
     #[inline]
-    fn run_for(
-        &mut self,
-        owner: NodeIdx,
-        link: LinkId,
-        stream: StreamSlot,
-        bytes: usize,
-    ) -> &mut OpenRun {
-        let takes_it = |run: &OpenRun| {
-            run.link == link && run.stream == stream && run.writer.bytes() < FULL_RUN_BYTES
-        };
+    fn run_for(&mut self, owner: NodeIdx, link: LinkId, stream: StreamSlot) -> &mut OpenRun {
+        let takes_it =
+            |run: &OpenRun| run.link == link && run.stream == stream && run.bytes < FULL_RUN_BYTES;
         let index = self.runs.iter().position(takes_it).unwrap_or_else(|| {
-            let likely_bytes = self.batches * (ENTRY_ROOM_BYTES + bytes);
             self.runs.push(OpenRun {
                 owner,
                 link,
                 stream,
-                writer: RunWriter::with_capacity(likely_bytes.min(FULL_RUN_BYTES + bytes)),
-                entries: Vec::with_capacity(self.batches),
+                bytes: 0,
+                sections: Vec::new(),
+                waiting: Vec::with_capacity(self.batches),
             });
             self.runs.len() - 1
         });
@@ -167,33 +157,67 @@ impl<'a> OpenRuns<'a> {
 impl OpenRun {
     #[inline]
     fn push(&mut self, publish: Publish<'_>, permit: Option<Permit>, place: EntryPlace) {
-        let shard = &publish.route.shard_id;
-        let is_same_stream = |previous: &Entry| {
-            previous.shard.name == shard.name && previous.shard.namespace == shard.namespace
+        let Publish {
+            route,
+            payloads,
+            batch,
+        } = publish;
+        let entry = RunEntry {
+            id: self.waiting.len() as u8,
+            shard: route.shard_id.shard,
+            generation: route.generation,
+            payloads,
         };
-        if !self
-            .entries
-            .last()
-            .and_then(Option::as_ref)
-            .is_some_and(is_same_stream)
-        {
-            self.writer
-                .begin_section(shard.namespace.as_str(), shard.name.as_str());
-        }
-        let id = self.entries.len() as u8;
-        let generation = publish.route.generation;
-        let payloads_at = self
-            .writer
-            .push(id, shard.shard, generation, &publish.payloads);
-        self.entries.push(Some(Entry {
-            shard: Arc::clone(shard),
-            generation,
-            payloads_at,
-            batch: publish.batch,
+        self.section_for(&route.shard_id).entries.push(entry);
+        self.bytes += batch.bytes;
+        self.waiting.push(Some(Waiting {
+            batch,
+            generation: route.generation,
             permit: permit.map(Box::new),
             place,
         }));
     }
+
+    #[inline]
+    fn section_for(&mut self, shard: &Arc<ShardId>) -> &mut OutgoingSection {
+        let is_same_stream = |section: &OutgoingSection| {
+            section.stream.name == shard.name && section.stream.namespace == shard.namespace
+        };
+        if !self.sections.last().is_some_and(is_same_stream) {
+            // Most reads are for one stream, so the first section gets room for all entries.
+            let likely = if self.sections.is_empty() {
+                self.waiting.capacity()
+            } else {
+                1
+            };
+            self.sections.push(OutgoingSection {
+                stream: Arc::clone(shard),
+                entries: Vec::with_capacity(likely),
+            });
+        }
+        self.sections.last_mut().expect("there is one by now")
+    }
+}
+
+impl Content {
+    /// The shard and the payloads of the entry with this id.
+    fn entry(&self, id: u8) -> (ShardId, Payloads) {
+        let found = self.sections.iter().find_map(|section| {
+            let entry = section.entries.iter().find(|entry| entry.id == id)?;
+            let shard = ShardId {
+                shard: entry.shard,
+                ..ShardId::clone(&section.stream)
+            };
+            Some((shard, entry.payloads.clone()))
+        });
+        found.expect("INV: only an entry of the run is waited for")
+    }
+}
+
+/// The entries that have had no answer, with their ids.
+fn unanswered(waiting: Vec<Option<Waiting>>) -> impl Iterator<Item = (u8, Waiting)> {
+    let by_id = (0..=u8::MAX).zip(waiting);
+    by_id.filter_map(|(id, waiting)| Some((id, waiting?)))
 }
 
 impl Forwards {
@@ -225,7 +249,7 @@ impl Forwards {
             let forward = publish.alone(cx, open.sender);
             return self.begin(cx, links, leader, forward, permit);
         };
-        open.run_for(route.leader, link, stream, bytes)
+        open.run_for(route.leader, link, stream)
             .push(publish, permit, place);
     }
 
@@ -239,40 +263,40 @@ impl Forwards {
         for run in open.runs {
             // A link sends at once only if it has nothing else to report or to write.
             self.run(cx, links, leader);
-            let shared = Rc::new(Shared {
+            let content = Rc::new(Content {
                 owner: cx.node_id(run.owner).clone(),
                 sender: Rc::clone(open.sender),
                 sent_at: cx.mono,
-                sections: run.writer.finish(),
+                sections: run.sections,
             });
             let outgoing = OutgoingRun {
                 token: self.runs.next_token(),
                 stream: run.stream,
-                tenant: &shared.sender.grant.tenant,
-                credential: &shared.sender.credential,
-                sections: &shared.sections,
+                tenant: &content.sender.grant.tenant,
+                credential: &content.sender.credential,
+                sections: &content.sections,
             };
             let Some(place) = links.send_run(cx, run.link, &outgoing) else {
                 // Each entry finds out for itself why the link takes nothing, and what to do about that.
-                for entry in run.entries.into_iter().flatten() {
-                    let id = self.take_out(&shared, entry);
+                for (entry, waiting) in unanswered(run.waiting) {
+                    let id = self.take_out(&content, entry, waiting);
                     self.attempt(cx, links, id, ForwardKind::Authorized, Turn::Send);
                 }
                 self.run(cx, links, leader);
                 continue;
             };
             let publishes = run
-                .entries
+                .waiting
                 .iter()
                 .flatten()
-                .map(|entry| entry.batch.count())
+                .map(|waiting| waiting.batch.count())
                 .sum();
             cx.metrics.forward_runs.inc();
             cx.metrics.forwards_shared.add(publishes);
             cx.metrics.forwards_sent.add(publishes);
             self.runs.insert(SentRun {
-                shared,
-                entries: run.entries,
+                content,
+                waiting: run.waiting,
                 place,
             });
         }
@@ -286,40 +310,37 @@ impl Forwards {
         run: u64,
         answer: RunAnswer,
     ) -> Option<(NodeId, Vec<StoredBatch>)> {
-        let shared = Rc::clone(&self.runs.get(run)?.shared);
+        let content = Rc::clone(&self.runs.get(run)?.content);
         let mut stored = Vec::with_capacity(answer.entries.len());
-        for answered in answer.entries {
-            let entries = &mut self.runs.get_mut(run)?.entries;
-            let Some(entry) = entries
-                .get_mut(usize::from(answered.id))
-                .and_then(Option::take)
-            else {
+        for entry in answer.entries {
+            let by_id = &mut self.runs.get_mut(run)?.waiting;
+            let Some(waiting) = by_id.get_mut(usize::from(entry.id)).and_then(Option::take) else {
                 cx.metrics.frames_refused.inc(FrameFault::PeerLateAnswer);
                 continue;
             };
-            if let EntryOutcome::Stored { first_offset } = answered.outcome {
-                if let Some(permit) = entry.permit {
+            if let EntryOutcome::Stored { first_offset } = entry.outcome {
+                if let Some(permit) = waiting.permit {
                     self.admission.release(*permit, true, cx.mono);
                 }
-                self.orders.on_entry_stored(entry.place);
+                self.orders.on_entry_stored(waiting.place);
                 stored.push(StoredBatch {
-                    batch: entry.batch,
+                    batch: waiting.batch,
                     first_offset: Some(first_offset),
-                    generation: entry.generation,
+                    generation: waiting.generation,
                 });
-            } else if let Some(failure) = failure_of_entry(&answered.outcome) {
-                let id = self.take_out(&shared, entry);
+            } else if let Some(failure) = failure_of_entry(&entry.outcome) {
+                let id = self.take_out(&content, entry.id, waiting);
                 self.handle_result(cx, links, id, ForwardKind::Authorized, failure);
             }
         }
         let publishes = stored.iter().map(|stored| stored.batch.count()).sum();
-        let took_us = cx.micros_since(shared.sent_at);
+        let took_us = cx.micros_since(content.sent_at);
         cx.metrics
             .forward_round_trip_us
             .record_many_us(took_us, stored.len() as u64);
         cx.metrics.forwards_acked.add(publishes);
         cx.metrics.forwards_in_flight.sub(publishes);
-        Some((shared.owner.clone(), stored))
+        Some((content.owner.clone(), stored))
     }
 
     /// The run gets no further answer. `result` is that of each entry that has had none.
@@ -339,39 +360,36 @@ impl Forwards {
             SendResult::Ok(_) => SendResult::Unknown(UnknownCause::ProtocolViolation),
             failure => failure,
         };
-        for entry in run.entries.into_iter().flatten() {
-            let id = self.take_out(&run.shared, entry);
+        for (entry, waiting) in unanswered(run.waiting) {
+            let id = self.take_out(&run.content, entry, waiting);
             self.handle_result(cx, links, id, ForwardKind::Authorized, result.clone());
         }
     }
 
     /// Makes a forward of an entry, as if it had been one from its start. Returns its token.
     #[cold]
-    fn take_out(&mut self, run: &Shared, entry: Entry) -> u64 {
-        let (payloads, _) = Payloads::parse_at(&run.sections, entry.payloads_at)
-            .expect("INV: the run's writer has put them there");
-        let target = Target {
-            node: run.owner.clone(),
-            generation: entry.generation,
-        };
-        let body = ForwardBody {
-            shard_id: entry.shard,
-            sender: Rc::clone(&run.sender),
-            origin: entry.batch.origin,
-            work: ForwardWork::Publish(payloads, entry.batch),
+    fn take_out(&mut self, run: &Content, entry: u8, waiting: Waiting) -> u64 {
+        let (shard, payloads) = run.entry(entry);
+        let forward = Unsent {
+            target: Target {
+                node: run.owner.clone(),
+                generation: waiting.generation,
+            },
+            body: ForwardBody {
+                shard_id: Arc::new(shard),
+                sender: Rc::clone(&run.sender),
+                origin: waiting.batch.origin,
+                work: ForwardWork::Publish(payloads, waiting.batch),
+            },
+            since: run.sent_at,
         };
         let chain = self
             .orders
-            .rename_entry(entry.place, self.pending.next_token());
-        let forward = Unsent {
-            target,
-            body,
-            since: run.sent_at,
-        };
+            .rename_entry(waiting.place, self.pending.next_token());
         self.pending.insert(Pending::new(
             forward,
             run.sent_at,
-            entry.permit,
+            waiting.permit,
             Some(chain),
         ))
     }
@@ -380,6 +398,6 @@ impl Forwards {
 impl SentRun {
     /// How many entries have had no answer.
     pub(super) fn unanswered(&self) -> usize {
-        self.entries.iter().flatten().count()
+        self.waiting.iter().flatten().count()
     }
 }

@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::ids::{CorrelationId, NodeId};
 use felix_uring_protocol::machines::convert::PeerReply;
@@ -94,8 +94,6 @@ pub(super) struct Links {
     woken: Vec<LinkId>,
     /// By the token of their run. Empty between reads.
     run_answers: VecDeque<(u64, RunAnswer)>,
-    /// One allocation serves the frame heads of many runs.
-    scratch: BytesMut,
     /// On core 0.
     surveyor: Option<survey::Surveyor>,
     usage: usage::UsageQuestions,

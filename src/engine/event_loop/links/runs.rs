@@ -8,7 +8,7 @@ use felix_uring_protocol::ids::{NodeId, TenantId};
 use felix_uring_protocol::machines::correlation::Family;
 use felix_uring_protocol::machines::outcome::ForwardKind;
 use felix_uring_protocol::machines::peer::{Request, StreamSlot};
-use felix_uring_protocol::wire::internal::{run_head, Credential, RunAnswer};
+use felix_uring_protocol::wire::internal::{run_frame, Credential, OutgoingSection, RunAnswer};
 
 use super::link::{Support, PROBE_BYTES};
 use super::{Link, LinkId, LinkPlace, Links, Requester};
@@ -27,7 +27,7 @@ pub(crate) struct OutgoingRun<'a> {
     pub stream: StreamSlot,
     pub tenant: &'a TenantId,
     pub credential: &'a Credential,
-    pub sections: &'a Bytes,
+    pub sections: &'a [OutgoingSection],
 }
 
 fn request_for(token: Requester, bytes: u32, stream: StreamSlot) -> Request<Requester> {
@@ -55,7 +55,8 @@ impl Links {
         id: LinkId,
         run: &OutgoingRun<'_>,
     ) -> Option<LinkPlace> {
-        let bytes = (HEAD_BYTES + run.sections.len()) as u32;
+        let section_bytes: usize = run.sections.iter().map(OutgoingSection::wire_bytes).sum();
+        let bytes = (HEAD_BYTES + section_bytes) as u32;
         let place = self.take_place(cx, id, cx.tenant(run.tenant), bytes)?;
         let request = request_for(Requester::Run(run.token), bytes, run.stream);
         let Some(placed) = self.try_transmit(cx, id, &request) else {
@@ -63,21 +64,18 @@ impl Links {
             return None;
         };
         let conn = self.links.get_mut(id.0).and_then(|link| link.conn.as_mut());
-        let head = conn.and_then(|conn| {
+        let frame = conn.and_then(|conn| {
             let handles = &mut conn.handles[usize::from(placed.stream.0)];
             let tenant = run.tenant.as_str();
-            let scratch = &mut self.scratch;
-            run_head(
-                scratch,
+            let frame = run_frame(
                 handles,
                 placed.correlation,
                 tenant,
                 run.credential,
                 run.sections,
-            )
-            .ok()
+            );
+            Some([frame.ok()?, Bytes::new(), Bytes::new()])
         });
-        let frame = head.map(|head| [head, run.sections.clone(), Bytes::new()]);
         self.write(cx, id, placed.stream, placed.correlation, frame);
         Some(place)
     }

@@ -59,14 +59,15 @@ impl Logs {
         }
     }
 
+    #[inline]
     pub(super) fn handle_append(
         &mut self,
         cx: &mut Leading<impl Host>,
         ticket: Ticket,
         shard: &Arc<ShardId>,
         generation: Generation,
-        payloads: Payloads,
-        grant: Arc<Grant>,
+        payloads: &Payloads,
+        grant: &Arc<Grant>,
     ) -> Result<(), Failure> {
         cx.check_leads(shard, generation)?;
         if payloads.is_empty() {
@@ -75,12 +76,13 @@ impl Logs {
         }
         let log = cx.main_log(shard)?;
         self.written.add(log, payloads.as_wire().len());
-        if self.bulk.must_wait(shard, &payloads) {
-            self.bulk.push(shard, generation, payloads, (ticket, grant));
+        if self.bulk.must_wait(shard, payloads) {
+            let waiter = (ticket, Arc::clone(grant));
+            self.bulk.push(shard, generation, payloads.clone(), waiter);
             return Ok(());
         }
         let writer = Writer::Publish(ticket, None);
-        append_plain(cx, log, generation, payloads.iter(), &grant, writer).map(drop)
+        append_plain(cx, log, generation, payloads.iter(), grant, writer).map(drop)
     }
 }
 

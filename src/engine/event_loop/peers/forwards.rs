@@ -112,7 +112,7 @@ pub(super) fn may_publish(
 
 impl<H: Host> PeerStream<'_, H> {
     /// Returns the route if this broker serves a forward for it at that generation. `allows` tells what a grant permits.
-    #[inline]
+    #[inline(always)]
     pub(super) fn judge<'r>(
         &mut self,
         leader: &Leader,

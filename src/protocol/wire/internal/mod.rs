@@ -76,7 +76,7 @@ pub use payloads::{batch_checksum, Payloads, PayloadsIter};
 pub use reader::{BrokenStream, FrameReader, ReadEvent};
 #[doc(hidden)]
 pub use run::{
-    run_head, EntryAnswer, EntryOutcome, Run, RunAnswer, RunEntry, RunSection, RunWriter,
+    run_frame, EntryAnswer, EntryOutcome, OutgoingSection, Run, RunAnswer, RunEntry, RunSection,
     MAX_RUN_ENTRIES,
 };
 pub use sides::{

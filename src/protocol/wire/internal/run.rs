@@ -3,6 +3,8 @@
 //! Each *entry* of a run is a batch for one shard, and means the same as a publish of kind 22. An answer holds the
 //! outcomes of some entries, so that a shard that stalls holds up no other. The last answer ends the run.
 
+use std::sync::Arc;
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codes::ErrorCode;
@@ -12,13 +14,15 @@ use super::error::{BodyError, EncodeError};
 use super::handles::CredentialHandles;
 use super::header::HEADER_BYTES;
 use super::kind::ExtensionKind;
-use super::payloads::Payloads;
+use super::payloads::{Payloads, COUNT_BYTES, PREFIX_BYTES};
 use super::source::FieldSource;
 use super::text::{Credential, Text};
-use crate::ids::{CorrelationId, Generation, Offset};
+use crate::ids::{CorrelationId, Generation, Offset, ShardId};
 
 /// An entry's id is one byte.
 pub const MAX_RUN_ENTRIES: usize = 1 << u8::BITS;
+/// The correlation id, the length of the tenant, the handle, and the flag for the credential.
+const FIXED_HEAD_BYTES: usize = 17;
 /// An entry's id, shard and generation.
 const ENTRY_HEAD_BYTES: usize = 13;
 /// An entry's id, the code of its outcome, and its offset.
@@ -170,14 +174,10 @@ impl Run {
             credential,
             out,
         );
-        let mut writer = RunWriter::default();
         for section in &self.sections {
-            writer.begin_section(section.namespace.as_str(), section.stream.as_str());
-            for entry in &section.entries {
-                writer.push(entry.id, entry.shard, entry.generation, &entry.payloads);
-            }
+            let names = [section.namespace.as_str(), section.stream.as_str()];
+            put_section(names, &section.entries, out);
         }
-        out.put_slice(&writer.finish());
     }
 }
 
@@ -197,89 +197,73 @@ fn put_head(
     }
 }
 
-/// The part of a run's frame before its `sections`. The frame must be sent, on the QUIC stream of `handles`.
-pub fn run_head(
-    scratch: &mut BytesMut,
+fn put_section(names: [&str; 2], entries: &[RunEntry], out: &mut BytesMut) {
+    for name in names {
+        put_prefixed(name.as_bytes(), out);
+    }
+    out.put_u32(entries.len() as u32);
+    for entry in entries {
+        let mut head = [entry.id; ENTRY_HEAD_BYTES];
+        head[1..5].copy_from_slice(&entry.shard.to_be_bytes());
+        head[5..].copy_from_slice(&entry.generation.0.to_be_bytes());
+        out.extend_from_slice(&head);
+        out.extend_from_slice(entry.payloads.as_wire());
+    }
+}
+
+/// A [`RunSection`] at its sender.
+#[derive(Debug)]
+pub struct OutgoingSection {
+    /// Any shard of the section's stream.
+    pub stream: Arc<ShardId>,
+    pub entries: Vec<RunEntry>,
+}
+
+impl OutgoingSection {
+    fn names(&self) -> [&str; 2] {
+        [self.stream.namespace.as_str(), self.stream.name.as_str()]
+    }
+
+    /// Its size in a frame.
+    pub fn wire_bytes(&self) -> usize {
+        let names: usize = self
+            .names()
+            .iter()
+            .map(|name| PREFIX_BYTES + name.len())
+            .sum();
+        let payloads: usize = self
+            .entries
+            .iter()
+            .map(|entry| entry.payloads.as_wire().len())
+            .sum();
+        names + COUNT_BYTES + self.entries.len() * ENTRY_HEAD_BYTES + payloads
+    }
+}
+
+/// The frame of a run, with a copy of its payloads. It must be sent, on the QUIC stream of `handles`.
+pub fn run_frame(
     handles: &mut CredentialHandles,
     correlation: CorrelationId,
     tenant: &str,
     credential: &Credential,
-    sections: &[u8],
+    sections: &[OutgoingSection],
 ) -> Result<Bytes, EncodeError> {
     let handle = handles.handle_of(credential);
-    scratch.clear();
-    scratch.put_bytes(0, HEADER_BYTES);
     let unsent = Some(credential).filter(|_| handle.is_new);
-    put_head(correlation, tenant, handle.index, unsent, scratch);
-    let body_bytes = scratch.len() - HEADER_BYTES + sections.len();
-    scratch[..HEADER_BYTES]
-        .copy_from_slice(&header_of_code(ExtensionKind::Run.code(), body_bytes)?);
-    Ok(scratch.split().freeze())
-}
-
-/// Builds the sections of one run. Payloads are copied.
-#[derive(Debug, Default)]
-pub struct RunWriter {
-    sections: Vec<u8>,
-    /// Where the count of the last section stands.
-    count_at: usize,
-    count: u32,
-}
-
-impl RunWriter {
-    pub fn with_capacity(bytes: usize) -> Self {
-        Self {
-            sections: Vec::with_capacity(bytes),
-            ..Self::default()
-        }
+    let body_bytes = FIXED_HEAD_BYTES
+        + tenant.len()
+        + unsent.map_or(0, |credential| credential.as_wire().len())
+        + sections
+            .iter()
+            .map(OutgoingSection::wire_bytes)
+            .sum::<usize>();
+    let mut frame = BytesMut::with_capacity(HEADER_BYTES + body_bytes);
+    frame.put_slice(&header_of_code(ExtensionKind::Run.code(), body_bytes)?);
+    put_head(correlation, tenant, handle.index, unsent, &mut frame);
+    for section in sections {
+        put_section(section.names(), &section.entries, &mut frame);
     }
-
-    /// The size of the sections so far.
-    pub fn bytes(&self) -> usize {
-        self.sections.len()
-    }
-
-    /// The entries that follow are for this stream.
-    pub fn begin_section(&mut self, namespace: &str, stream: &str) {
-        self.end_section();
-        for name in [namespace, stream] {
-            self.sections.put_u32(name.len() as u32);
-            self.sections.put_slice(name.as_bytes());
-        }
-        self.count_at = self.sections.len();
-        self.sections.put_u32(0);
-    }
-
-    fn end_section(&mut self) {
-        let count = std::mem::take(&mut self.count).to_be_bytes();
-        if self.count_at > 0 {
-            self.sections[self.count_at..][..count.len()].copy_from_slice(&count);
-        }
-    }
-
-    /// Adds an entry, and returns where [`Payloads::parse_at`] finds its payloads in the finished sections.
-    #[inline]
-    pub fn push(
-        &mut self,
-        id: u8,
-        shard: u32,
-        generation: Generation,
-        payloads: &Payloads,
-    ) -> usize {
-        let mut head = [id; ENTRY_HEAD_BYTES];
-        head[1..5].copy_from_slice(&shard.to_be_bytes());
-        head[5..].copy_from_slice(&generation.0.to_be_bytes());
-        self.sections.extend_from_slice(&head);
-        let payloads_at = self.sections.len();
-        self.sections.extend_from_slice(payloads.as_wire());
-        self.count += 1;
-        payloads_at
-    }
-
-    pub fn finish(mut self) -> Bytes {
-        self.end_section();
-        self.sections.into()
-    }
+    Ok(frame.freeze())
 }
 
 impl EntryAnswer {

@@ -1,6 +1,7 @@
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::*;
+use crate::ids::{Namespace, ShardKind, StreamName, TenantId};
 use crate::wire::internal::{hex, json, CredentialTable, Extension};
 
 const ID: CorrelationId = CorrelationId(9);
@@ -119,28 +120,29 @@ fn a_run_whose_entries_could_not_be_told_apart_or_answered_does_not_decode() {
 }
 
 #[test]
-fn a_credential_crosses_a_stream_once_and_an_entry_is_found_again() {
-    let payloads = Payloads::from_slices(["a", "b"]).unwrap();
-    let mut writer = RunWriter::default();
-    writer.begin_section("n", "s");
-    let payloads_at = writer.push(0, 3, Generation(7), &payloads);
-    let sections = writer.finish();
-    assert_eq!(
-        Payloads::parse_at(&sections, payloads_at).unwrap().0,
-        payloads
-    );
-
+fn a_sender_writes_the_same_frame_and_each_credential_once() {
+    let entries = vec![entry(0, &["a", "b"]), entry(1, &["c"])];
+    let sections = [OutgoingSection {
+        stream: Arc::new(ShardId {
+            kind: ShardKind::Stream,
+            tenant: TenantId::new("t").unwrap(),
+            namespace: Namespace::new("n").unwrap(),
+            name: StreamName::new("s").unwrap(),
+            shard: 9,
+        }),
+        entries: entries.clone(),
+    }];
     let mut sender = CredentialHandles::default();
     let mut receiver = CredentialTable::default();
-    for (token, is_sent) in [("one", true), ("two", true), ("one", false)] {
+    for (token, handle, is_sent) in [("one", 0, true), ("two", 1, true), ("one", 0, false)] {
         let credential = Credential::new(token).unwrap();
-        let scratch = &mut BytesMut::new();
-        let head = run_head(scratch, &mut sender, ID, "t", &credential, &sections).unwrap();
-        let frame = [head, sections.clone()].concat().into();
-        let Ok(Extension::Run(run)) = decode(ExtensionKind::Run, &frame) else {
-            panic!("the frame is no run");
+        let run = Run {
+            handle,
+            credential: is_sent.then(|| credential.clone()),
+            ..run_of([entries.clone()])
         };
-        assert_eq!(run.credential.is_some(), is_sent);
+        let frame = run_frame(&mut sender, ID, "t", &credential, &sections).unwrap();
+        assert_eq!(frame, frame_of(&Extension::Run(run.clone())));
         assert_eq!(
             receiver.look_up(run.handle, run.credential),
             Ok(&credential)

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use felix_uring_protocol::catalog::etcd::values::SHORT_LEASES;
 use felix_uring_protocol::catalog::{NameMap, RouteTable};
-use felix_uring_protocol::ids::{NodeId, ShardId};
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use felix_uring_protocol::machines::cache::Operation;
 use felix_uring_protocol::machines::replication::leader::{takeover_wait, OpeningPhase};
 use felix_uring_protocol::machines::shares::{Pool, Tenant};
@@ -45,17 +45,25 @@ pub(super) const NEEDS: usize = 4;
 impl Need {
     const ALL: [Self; NEEDS] = [Self::Writable, Self::Open, Self::CommitOffset, Self::Lease];
 
+    #[inline]
+    fn of_publish(is_quorum: bool) -> Self {
+        if is_quorum {
+            Self::Open
+        } else {
+            Self::Lease
+        }
+    }
+
     fn of(work: &Work, is_quorum: bool) -> Option<Self> {
         match work {
-            Work::Append(..) | Work::Stream(StreamOp::Produce(_), _) if is_quorum => {
-                Some(Self::Open)
+            Work::Append(..) | Work::Stream(StreamOp::Produce(_), _) => {
+                Some(Self::of_publish(is_quorum))
             }
             Work::Read(
                 ReadRequest::Bounds | ReadRequest::Range { .. } | ReadRequest::Value { .. },
             ) => Some(Self::CommitOffset),
             // Cache writes and commits too: an earlier leader may still answer with the old value.
-            Work::Append(..)
-            | Work::Stream(..)
+            Work::Stream(..)
             | Work::Cache(..)
             | Work::Group { .. }
             | Work::ListGroups(_)
@@ -258,14 +266,21 @@ impl LedShard {
 
     /// Whether a request has to queue even if its shard meets its need.
     #[inline]
-    fn must_queue<H: Host>(&self, cx: &Context<H>, work: &Work, need: Need) -> bool {
+    fn must_queue<H: Host>(&self, cx: &Context<H>, need: Need, is_write: bool) -> bool {
         let queue = &self.held[need as usize];
         if self.holds_writes(cx) {
             // Reads and consumers pass the writes that wait for a follower.
-            work.is_client_write() || queue.has_others
+            is_write || queue.has_others
         } else {
             queue.until.is_some()
         }
+    }
+
+    /// Has the lease renewed in time for further requests with this need. True if the machine has to run for that.
+    #[inline]
+    fn renews_lease<H: Host>(&mut self, cx: &Context<H>, need: Need) -> bool {
+        let leased = self.machine.as_mut().filter(|_| need == Need::Lease);
+        leased.is_some_and(|machine| machine.renew_lease(cx.lease_time()))
     }
 
     /// Lets held requests go on, or refuses them.
@@ -338,7 +353,8 @@ impl Leader {
         }
         // Held only for its generation, it would be overtaken by requests that have the present one.
         request.generation = led.assignment.generation;
-        if !led.must_queue(cx, &request.work, need) && led.meets(cx, need) {
+        let is_write = request.work.is_client_write();
+        if !led.must_queue(cx, need, is_write) && led.meets(cx, need) {
             // Written, it would end in a timeout and yet hold its key against everybody.
             if is_conditional_write(&request.work)
                 && led.machine.as_ref().is_some_and(|it| it.lacks_majority())
@@ -351,8 +367,7 @@ impl Leader {
                 cx.reply(ticket, Err(Failure::DiskFull));
                 return None;
             }
-            let leased = led.machine.as_mut().filter(|_| need == Need::Lease);
-            if leased.is_some_and(|machine| machine.renew_lease(cx.lease_time())) {
+            if led.renews_lease(cx, need) {
                 self.run(cx, id);
             }
             return Some(request);
@@ -361,6 +376,37 @@ impl Leader {
             .push(cx, &mut led.held[need as usize], ticket, request);
         self.run(cx, id);
         None
+    }
+
+    /// Whether [`Self::admit`] would return a publish at once and unchanged. If not, nothing has happened, and it decides.
+    #[inline]
+    pub(crate) fn passes_append<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        shard: &ShardId,
+        generation: Generation,
+    ) -> bool {
+        if self.held.on_one_disk.contains_key(shard) {
+            return false;
+        }
+        let Some(&id) = self.by_shard.get(shard) else {
+            return !self.followed_at.contains_key(shard);
+        };
+        let Some(led) = self.shards.get_mut(id) else {
+            return false;
+        };
+        let need = Need::of_publish(led.assignment.is_quorum);
+        let passes = generation == led.assignment.generation
+            && !led.must_queue(cx, need, true)
+            && led.meets(cx, need)
+            && !led
+                .machine
+                .as_ref()
+                .is_some_and(|machine| machine.lacks_room());
+        if passes && led.renews_lease(cx, need) {
+            self.run(cx, id);
+        }
+        passes
     }
 
     /// Finds the shards whose writes wait for a second replica under a new catalog.
