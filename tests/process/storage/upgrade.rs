@@ -33,6 +33,8 @@ struct Archive {
     /// The number of keys in the cache `SHARDED`.
     sharded_keys: u32,
     has_trimmed_stream: bool,
+    /// The group `jobs` has a dead letter, and `readers` had open claims at the stop.
+    has_unfinished_jobs: bool,
 }
 
 const FIRST_ON_ETCD: Archive = Archive {
@@ -40,24 +42,35 @@ const FIRST_ON_ETCD: Archive = Archive {
     cluster_id: "94a2efde791f9599",
     sharded_keys: 0,
     has_trimmed_stream: false,
+    has_unfinished_jobs: false,
 };
 const REGROUPED: Archive = Archive {
     file: "data-a9c7654-etcd-backup.tar.xz",
     cluster_id: "7a9fa44d34774c1c",
     sharded_keys: 6000,
     has_trimmed_stream: false,
+    has_unfinished_jobs: false,
 };
 const TRIMMED: Archive = Archive {
     file: "data-3aa4971-etcd-backup-trim.tar.xz",
     cluster_id: "9ab0e191d30132f2",
     sharded_keys: 6000,
     has_trimmed_stream: true,
+    has_unfinished_jobs: false,
 };
 const REUSED: Archive = Archive {
     file: "data-28804aa-etcd-backup-trim-reused.tar.xz",
     cluster_id: "195ecb50355fb965",
     sharded_keys: 6000,
     has_trimmed_stream: true,
+    has_unfinished_jobs: false,
+};
+const CLAIMED: Archive = Archive {
+    file: "data-de3f8ee-etcd-backup-trim-reused-claims.tar.xz",
+    cluster_id: "fdcd0c123dd79530",
+    sharded_keys: 6000,
+    has_trimmed_stream: true,
+    has_unfinished_jobs: true,
 };
 
 /// Unpacks `members` of an archive, or all of it if none are named.
@@ -212,6 +225,28 @@ impl Clients {
         assert_eq!(answer["available"], 40, "{answer}");
     }
 
+    async fn check_dead_letter(&mut self) {
+        let list = json!({"type": "group_dead_letters", "shard": 0, "group": "jobs"});
+        let answer = self.request(STREAM, list).await;
+        assert_eq!(answer["offsets"], json!([0]), "{answer}");
+    }
+
+    /// Waits until the stored claims have lapsed. They were second deliveries, which count only if they were restored.
+    async fn check_claims(&mut self) {
+        let describe = json!({"type": "group_describe", "shard": 0, "group": "readers"});
+        let deadline = Instant::now() + PATIENCE;
+        while self.request(STREAM, describe.clone()).await["in_flight"] != 0 {
+            assert!(Instant::now() < deadline, "the claims do not lapse");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        let poll = json!({"type": "group_poll", "shard": 0, "group": "readers", "max_records": 1});
+        let answer = self.request(STREAM, poll).await;
+        let record = &answer["records"][0];
+        assert_eq!(record["offset"], 40, "{answer}");
+        assert_eq!(record["attempts"], 3, "{answer}");
+        assert_eq!(number_of(&bytes_of(&record["payload"])), 40);
+    }
+
     /// [`Self::check_and_append`] for the later archives, which hold more.
     async fn check_all_and_append(&mut self, events: u64, archive: &Archive) {
         let sharded = self.check_and_append(events).await;
@@ -231,6 +266,9 @@ impl Clients {
         }
         if archive.has_trimmed_stream {
             self.check_trimmed_stream().await;
+        }
+        if archive.has_unfinished_jobs {
+            self.check_dead_letter().await;
         }
     }
 }
@@ -324,6 +362,9 @@ async fn check_cluster_on_etcd(archive: &Archive, cores: usize) {
         }
         let mut clients = Clients::connect(&brokers).await;
         clients.check_all_and_append(events, archive).await;
+        if events == 700 && archive.has_unfinished_jobs {
+            clients.check_claims().await;
+        }
         verify(&brokers, "--rate 0", 0);
         continue_backup(&brokers);
         stop(&mut brokers);
@@ -361,6 +402,13 @@ async fn a_released_cluster_with_reused_segments_opens_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_cluster_with_a_dead_letter_and_claims_opens_whole() {
+    if has_etcd() {
+        check_cluster_on_etcd(&CLAIMED, 2).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_backup_is_restored_whole() {
     check_restore(&REGROUPED).await;
 }
@@ -373,6 +421,11 @@ async fn a_released_backup_with_a_trim_is_restored_whole() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_backup_made_after_a_removal_is_restored_whole() {
     check_restore(&REUSED).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_backup_with_a_dead_letter_is_restored_whole() {
+    check_restore(&CLAIMED).await;
 }
 
 async fn check_restore(archive: &Archive) {
