@@ -2,6 +2,7 @@
 //! checker.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::catalog::SimCatalog;
 use super::check::Judge;
@@ -207,6 +208,8 @@ pub struct Env {
     pub(super) has_checkpoints: bool,
     /// `Some` if brokers draw settings from the whole range that `serve` accepts.
     pub(super) extreme_settings: Option<Choices>,
+    /// The `replica-linger-ms` with which brokers start.
+    pub(super) replica_linger: Duration,
     pub plan: Plan,
     pub faults: BTreeMap<Fault, u64>,
     /// The current incarnation of each broker; `None` while it is down.

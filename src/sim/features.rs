@@ -25,6 +25,7 @@ pub(crate) enum Feature {
     PlannedAct,
     WideReads,
     ReleasesWithoutRuns,
+    ExtremeLinger,
 }
 
 impl Feature {
@@ -32,7 +33,7 @@ impl Feature {
     fn per_mille(self) -> u64 {
         match self {
             Self::SharedBatches => 750,
-            Self::Incidents => 400,
+            Self::Incidents | Self::ExtremeLinger => 400,
             Self::UnequalCores | Self::SlowRepairs => 300,
             Self::DamagedStretches | Self::UnequalLinks | Self::WideReads => 250,
             Self::ChangesOfCores

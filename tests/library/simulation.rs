@@ -103,6 +103,7 @@ fn simulated_clusters_keep_their_invariants() {
         "subscriptions_ended_moved",
         "runs_with_unequal_links",
         "starts_with_extreme_settings",
+        "runs_with_an_extreme_linger",
     ];
     assert_counts_above(0, &totals["readings"], &readings);
     let faults = [

@@ -313,6 +313,7 @@ pub trait Storage {
         max_bytes: usize,
         each: impl FnMut(RecentRecord<'_>),
     ) -> Option<u64>;
+    fn is_newest_within(&self, log: LogRef, from: u64, max_bytes: usize) -> bool;
     /// Starts a read from disk; [`poll_read`](Self::poll_read) returns its ticket exactly once.
     fn start_read(&self, log: LogRef, from: u64, max_bytes: usize, ticket: u64);
     fn poll_read(&self) -> Option<(u64, Result<ReadBatch, ReadError>)>;

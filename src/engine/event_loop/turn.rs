@@ -85,6 +85,9 @@ impl<H: Host> EventLoop<H> {
         if self.caches.is_compaction_due() {
             self.caches.compact(&mut self.leader.with(&mut self.cx));
         }
+        if self.leader.end_linger_of_trimmed(&mut self.cx) {
+            self.replicate();
+        }
         self.forwards
             .run(&mut self.cx, &mut self.links, &mut self.leader);
         self.forwards
@@ -231,6 +234,7 @@ impl<H: Host> EventLoop<H> {
             }
             Timer::Leader { led } => self.leader.handle_timer(cx, led),
             Timer::ReplicationQueue { node } => self.leader.handle_queue_timer(&node),
+            Timer::Linger => self.leader.handle_linger_timer(cx),
             Timer::Group(key) => self.groups.handle_timer(cx, &key),
             Timer::Rate { tenant, direction } => {
                 for waiter in cx.release_throttled(&tenant, direction) {

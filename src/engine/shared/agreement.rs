@@ -23,6 +23,8 @@ pub struct SharedAgreement {
     pub streams_outlive_tokens: OnceLock<bool>,
     /// The setting `group-deferred-acks`.
     pub defers_group_acks: OnceLock<bool>,
+    /// The setting `replica-linger-ms`.
+    pub replica_linger: OnceLock<Duration>,
     /// The setting `busy-tenant-percent`.
     pub busy_tenant_percent: OnceLock<u32>,
     /// The keys of identity providers. Core 0 tells it their sources.

@@ -26,6 +26,7 @@ pub(crate) struct MemberSettings {
     pub weight: u8,
     pub lease: Duration,
     pub in_sync_patience: Duration,
+    pub replica_linger: Duration,
     pub suspect_after: Duration,
 }
 
@@ -45,6 +46,7 @@ pub(super) fn read_member(reader: &ValueReader) -> MemberSettings {
         weight: reader.whole("weight") as u8,
         lease: Duration::from_secs(reader.whole("catalog-lease-s")),
         in_sync_patience: reader.ms("in-sync-patience-ms"),
+        replica_linger: reader.ms("replica-linger-ms"),
         suspect_after: reader.ms("suspect-after-ms"),
     }
 }

@@ -213,6 +213,8 @@ pub const SETTINGS: &[Setting] = &[
         "A peer that is silent for this long is suspected, in ms; it then has half of this time to show through etcd that it is alive"),
     setting(ETCD, "in-sync-patience-ms", Whole(10, MINUTE_MS), Default("100"),
         "How long commits wait for an in-sync replica before a caught-up follower takes its place, in ms"),
+    setting(ETCD, "replica-linger-ms", Whole(0, 100), Default("20"),
+        "How long records may wait to go in one batch to a follower that commits do not wait for, in ms; at most in-sync-patience-ms applies; 0: they are sent at once"),
     setting(EXECUTOR, "cores", Cores, Default("1"),
         "Number of data cores, or the list of CPUs to pin them to (0-3,6; one CPU: 6-6)"),
     setting(EXECUTOR, "oversubscribe", Switch, Default("false"),

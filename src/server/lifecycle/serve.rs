@@ -248,6 +248,7 @@ impl Broker {
             .map_err(|error| start_error("cannot start the key fetcher", &error))?;
         (state.agreement.streams_outlive_tokens).get_or_init(|| config.streams_outlive_tokens);
         (state.agreement.defers_group_acks).get_or_init(|| config.defers_group_acks);
+        (state.agreement.replica_linger).get_or_init(|| config.member.replica_linger);
         (state.agreement.busy_tenant_percent).get_or_init(|| config.busy_tenant_percent);
         let settings = Arc::new(settings::core_settings(&config));
         let peer_tls = Arc::new(peer_tls);

@@ -34,8 +34,8 @@ use host::{Io, SimHost};
 
 pub(crate) use clients::{auth_frame, publish_batch, scoped};
 pub use input::{CoreInput, GroupLife, LaneMsg, MemberMsg, ServeRefusal, Work};
-pub(crate) use settings::default_settings;
 pub use settings::GROUP_LIMITS;
+pub(crate) use settings::{default_settings, DEFAULT_LINGER, MAX_LINGER};
 pub use views::{logs_of_shard, stream_of, ReaderAnswer};
 
 /// Capacity of a cross-core queue once the simulator has stopped injecting faults.

@@ -33,6 +33,10 @@ pub const GROUP_LIMITS: GroupLimits = GroupLimits {
     write_retry: Duration::from_millis(100),
 };
 
+/// The default and the largest value of `replica-linger-ms`.
+pub(crate) const DEFAULT_LINGER: Duration = Duration::from_millis(20);
+pub(crate) const MAX_LINGER: Duration = Duration::from_millis(100);
+
 const COMPACTION: CompactionLimits = CompactionLimits {
     ratio: 2,
     floor_bytes: 100,

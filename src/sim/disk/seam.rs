@@ -221,6 +221,10 @@ impl Storage for SimStorage {
         Some(end)
     }
 
+    fn is_newest_within(&self, log: LogRef, from: u64, max_bytes: usize) -> bool {
+        self.machine().is_newest_within(log, from, max_bytes)
+    }
+
     fn start_read(&self, log: LogRef, from: u64, max_bytes: usize, ticket: u64) {
         self.disk().reads.push((log, from, max_bytes, ticket));
     }

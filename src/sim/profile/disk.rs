@@ -91,6 +91,7 @@ impl Storage for ProfileDisk {
 
     to_machine! {
         fn read_recent_range(&self, log: LogRef, offsets: Range<u64>, max_bytes: usize) -> Option<ReadBatch>;
+        fn is_newest_within(&self, log: LogRef, from: u64, max_bytes: usize) -> bool;
         fn visit_newest(
             &self, log: LogRef, from: u64, max_bytes: usize, each: impl FnMut(RecentRecord<'_>)
         ) -> Option<u64>;

@@ -40,6 +40,7 @@ mod deposed;
 mod failover;
 mod fairness;
 mod histories;
+mod linger;
 mod networks;
 mod overload;
 mod promises;
@@ -60,6 +61,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
         .chain(failover::ALL)
         .chain(fairness::ALL)
         .chain(histories::ALL)
+        .chain(linger::ALL)
         .chain(networks::ALL)
         .chain(overload::ALL)
         .chain(promises::ALL)

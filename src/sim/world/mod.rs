@@ -7,13 +7,14 @@ mod progress;
 mod requests;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use felix_uring_protocol::ids::ShardKind;
 
 use super::catalog::{placed_shard, Acknowledge, Assignment, Shard, SimCatalog};
 use super::check::Judge;
 use super::consumers::Consumers;
-use super::core::{Core, CoreInput};
+use super::core::{Core, CoreInput, DEFAULT_LINGER, MAX_LINGER};
 use super::disk::LogKey;
 use super::env::{CoreAt, Env, Event, Plan};
 use super::features::Feature;
@@ -137,6 +138,10 @@ impl World {
         if !world.env.tenancy.has_scaled_limits {
             world.env.extreme_settings = Feature::ExtremeSettings.choices(seed);
         }
+        if let Some(mut choices) = Feature::ExtremeLinger.choices(seed) {
+            world.env.replica_linger = *choices.pick(&[Duration::ZERO, MAX_LINGER]);
+            world.env.judge.count("runs_with_an_extreme_linger", 1);
+        }
         world.env.draw_quotas();
         world.env.draw_ageing();
         world.env.draw_habits(seed);
@@ -178,6 +183,7 @@ impl World {
             wiretap: Default::default(),
             has_checkpoints: false,
             extreme_settings: None,
+            replica_linger: DEFAULT_LINGER,
             habits: Default::default(),
             tenancy: Tenancy::new(seed),
             ageing: super::ageing::Ageing::new(seed),

@@ -427,6 +427,12 @@ impl Storage {
         self.machine().visit_newest(log, from, max_bytes, each)
     }
 
+    /// See [`CommitMachine::is_newest_within`].
+    #[inline]
+    pub fn is_newest_within(&self, log: LogRef, from: u64, max_bytes: usize) -> bool {
+        self.machine().is_newest_within(log, from, max_bytes)
+    }
+
     /// Reads durable records from `from` on: at least one, unless `from` is the durable tail. May return less than
     /// `max_bytes`; continue at `next_offset`.
     pub async fn read(

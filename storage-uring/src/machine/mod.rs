@@ -622,4 +622,12 @@ impl CommitMachine {
             .visit_newest(state, from..tail, max_bytes, each)?;
         Some(tail)
     }
+
+    /// Whether the durable records from `from` on are in memory, and their commits take at most `max_bytes` there for this
+    /// log. It reads no record.
+    #[inline]
+    pub fn is_newest_within(&self, log: LogRef, from: u64, max_bytes: usize) -> bool {
+        let extents = &self.logs.get(log).recent;
+        extents.find_within(from, max_bytes).is_some()
+    }
 }

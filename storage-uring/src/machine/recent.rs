@@ -73,6 +73,19 @@ impl RecentExtents {
         self.0.front().map(|oldest| oldest.first_offset)
     }
 
+    /// The index of the extent that holds `offset`, if that and the later ones take at most `max_bytes`.
+    #[inline]
+    pub(super) fn find_within(&self, offset: u64, max_bytes: usize) -> Option<usize> {
+        let mut room = max_bytes;
+        for (index, extent) in self.0.iter().enumerate().rev() {
+            room = room.checked_sub(extent.records_len as usize)?;
+            if extent.first_offset <= offset {
+                return Some(index);
+            }
+        }
+        None
+    }
+
     fn empty_from(&mut self, from: usize, offset: u64) {
         for extent in self.0.range_mut(from..) {
             extent.first_offset = offset;
@@ -228,15 +241,7 @@ impl RecentRing {
         mut each: impl FnMut(RecentRecord<'_>),
     ) -> Option<()> {
         let extents = &log.recent.0;
-        let mut first = extents.len();
-        let mut room = max_bytes;
-        loop {
-            first = first.checked_sub(1)?;
-            room = room.checked_sub(extents[first].records_len as usize)?;
-            if extents[first].first_offset <= offsets.start {
-                break;
-            }
-        }
+        let first = log.recent.find_within(offsets.start, max_bytes)?;
         let mut next = offsets.start;
         for extent in extents.range(first..) {
             if extent.first_offset != next {

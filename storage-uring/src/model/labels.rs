@@ -110,6 +110,9 @@ fn the_newest_records_are_visited_once_durable_and_within_the_limit() {
     assert_eq!(visit(&mut sim, 2, 300).unwrap(), appended[2..]);
     assert_eq!(visit(&mut sim, 0, 300), None);
     assert_eq!(visit(&mut sim, 3, 1000), None);
+    let log = sim.log(0);
+    assert!(sim.machine.is_newest_within(log, 2, 300));
+    assert!(!sim.machine.is_newest_within(log, 0, 300));
 }
 
 #[test]

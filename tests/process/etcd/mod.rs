@@ -7,6 +7,7 @@ mod directories;
 mod failover;
 pub mod harness;
 mod hosts;
+mod linger;
 pub mod load;
 mod outages;
 mod stops;

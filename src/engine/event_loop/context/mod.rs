@@ -24,7 +24,7 @@ mod waiter;
 mod writes;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use felix_uring_protocol::auth::Verifier;
 use felix_uring_protocol::catalog::{Catalog, Consistency, NodeIdx, RouteTable};
@@ -66,6 +66,8 @@ pub struct Context<H: Host> {
     pub me: NodeId,
     pub settings: Arc<Settings>,
     pub limits: Limits,
+    /// The setting `replica-linger-ms`.
+    pub(crate) replica_linger: Duration,
     pub routes: Arc<RouteTable>,
     /// Rises with each new `routes`, so that what was looked up in them can be kept until then.
     pub(crate) routes_version: u64,
@@ -120,6 +122,7 @@ impl<H: Host> Context<H> {
         let (settings, now) = (setup.settings, host.now());
         let outlive = setup.agreement.streams_outlive_tokens.get() == Some(&true);
         let busy_percent = setup.agreement.busy_tenant_percent.get().copied();
+        let replica_linger = setup.agreement.replica_linger.get().copied();
         let mut limits = host.limits();
         limits.defers_group_acks |= setup.agreement.defers_group_acks.get() == Some(&true);
         let routes = setup
@@ -131,6 +134,7 @@ impl<H: Host> Context<H> {
             index: setup.index,
             me: settings.node_id.clone(),
             limits,
+            replica_linger: replica_linger.unwrap_or_default(),
             node_ids: unshared_node_ids(routes.catalog()),
             routes: Arc::new(routes),
             routes_version: 0,

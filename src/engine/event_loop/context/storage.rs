@@ -160,6 +160,8 @@ pub(super) struct LogIo {
     plain_runs: Vec<PlainRun>,
     /// The storage's count when the disk watch was last told of it.
     device_writes: u64,
+    /// The logs whose trim was queued in this turn.
+    queued_trims: Vec<LogRef>,
 }
 
 impl LogIo {
@@ -354,9 +356,15 @@ impl<H: Host> Context<H> {
         match (event, &queued) {
             (ControlEvent::Truncate(tail), Ok(())) => self.forget_trims_from(log, tail),
             (ControlEvent::Place(_), Ok(())) => self.forget_trims_from(log, 0),
+            (ControlEvent::Base(_), Ok(())) => self.io.queued_trims.push(log),
             _ => {}
         }
         queued.inspect_err(|_| self.cancel_write(token))
+    }
+
+    /// The next log whose head is about to be deleted.
+    pub(crate) fn poll_queued_trim(&mut self) -> Option<LogRef> {
+        self.io.queued_trims.pop()
     }
 
     fn cancel_write(&mut self, token: u64) {

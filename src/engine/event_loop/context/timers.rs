@@ -48,6 +48,8 @@ pub(crate) enum Timer {
     ReplicationQueue {
         node: NodeId,
     },
+    /// Ship the records that linger.
+    Linger,
     /// Look at a consumer group's deadlines.
     Group(GroupKey),
     /// Release those that wait for a tenant's rate.

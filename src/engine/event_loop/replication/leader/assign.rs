@@ -140,6 +140,7 @@ impl Leader {
             shown: ShownMark::default(),
             reported_tails: Default::default(),
             alarm: Alarm::default(),
+            awaits_linger_timer: false,
             streamed: None,
         });
         self.by_shard.insert(Arc::clone(shard), id);
@@ -252,6 +253,9 @@ impl Leader {
             Ok(mut machine) => {
                 machine.guard_discards();
                 machine.on_fault(self.fault.clone());
+                if !cx.replica_linger.is_zero() {
+                    machine.allow_linger();
+                }
                 led.machine = Some(machine);
                 let follower = |node| Follower {
                     broker: self.shipping.broker(node),

@@ -58,16 +58,19 @@ impl LedShard {
         let cursor_of = |kind| self.machine.as_ref()?.cursor(at, kind);
         let (mut state, mut lag_records) = (FollowerState::CaughtUp, 0);
         for (&(kind, log), reported) in self.logs.iter().zip(&self.reported_tails) {
-            let (cursor, tail) = (cursor_of(kind), cx.storage.durable_tail(log));
+            let cursor = cursor_of(kind);
+            let lingering = self.lingering(at, kind);
+            let tail = cx.storage.durable_tail(log).saturating_sub(lingering);
             let held = cursor.and_then(|cursor| cursor.position());
             lag_records += tail.saturating_sub(held.unwrap_or(cx.storage.base(log)));
+            let due_end = reported.get().map_or(tail, |earlier| earlier.min(tail));
             state = state.min(match (cursor, held) {
                 _ if !is_reachable => FollowerState::Unreachable,
                 (Some(it), _) if it.halted().is_some() => FollowerState::Halted,
                 (Some(it), _) if it.phase() == CursorPhase::Rebuilding => FollowerState::Rebuilding,
                 (Some(it), _) if it.awaits_status() => FollowerState::Unconfirmed,
                 (_, None) if tail > 0 || log == self.main_log() => FollowerState::Unconfirmed,
-                (_, Some(held)) if held < reported.get().unwrap_or(tail) => FollowerState::Lagging,
+                (_, Some(held)) if held < due_end => FollowerState::Lagging,
                 _ => FollowerState::CaughtUp,
             });
         }

@@ -89,11 +89,12 @@ impl LedShard {
                 CursorPhase::Shipping if !is_filling => "shipping",
                 CursorPhase::Shipping | CursorPhase::Offering => "copying",
             };
+            let due_end = tail.saturating_sub(machine.lingering(follower));
             Some(InspectedReplica {
                 node_id: ToString::to_string(node),
                 role: if is_filling { "learner" } else { "follower" }.into(),
                 next_offset: cursor.position(),
-                lag: cursor.position().map(|it| tail.saturating_sub(it)),
+                lag: cursor.position().map(|held| due_end.saturating_sub(held)),
                 state: state.into(),
                 halted: halted.map(|it| it.name().into()),
             })

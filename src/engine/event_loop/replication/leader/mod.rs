@@ -4,6 +4,7 @@
 //! * this file: the inputs and events of a machine;
 //! * [`ship`], [`stream`], [`frames`]: records to the followers, and their responses;
 //! * [`catch_up`]: how the backlog of a lagging follower gives way to publishers;
+//! * [`linger`]: when followers outside the in-sync set get their records;
 //! * [`commit`]: what the parts above may write, acknowledge and read;
 //! * [`shard_state`], [`admission`]: what a catalog on etcd adds;
 //! * [`report`]: what operators are told.
@@ -22,6 +23,7 @@ mod frames;
 mod generation;
 mod health;
 mod inspect;
+mod linger;
 mod losses;
 mod queue;
 mod report;
@@ -40,6 +42,7 @@ use felix_uring_protocol::machines::ownership::{Owner, Serving, ShardView};
 use felix_uring_protocol::machines::replication::leader::{
     Dispute, FollowerIdx, OpeningPhase, QuorumWaits, ShardEvent, ShardLeader, ShownMark, Speeds,
 };
+use felix_uring_protocol::machines::replication::types::is_main;
 use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{ReplicaLog, ShardRef};
@@ -77,6 +80,7 @@ pub(crate) struct Leader {
 
     // The rest is used only with a catalog on etcd.
     held: admission::Held,
+    lingering: linger::Lingering,
     /// When this broker last heard from the leaders of shards that it has just stopped following.
     followed_at: NameMap<Arc<ShardId>, MonoTime>,
     unreachable: NameSet<NodeId>,
@@ -130,6 +134,7 @@ struct LedShard {
     /// The durable tails at the last report, which a follower that keeps up holds at the next.
     reported_tails: [std::cell::Cell<Option<u64>>; 3],
     alarm: Alarm,
+    awaits_linger_timer: bool,
     streamed: Option<stream::Streamed>,
 }
 
@@ -265,7 +270,13 @@ impl Leader {
     pub(crate) fn handle_log_moved<H: Host>(&mut self, cx: &mut Context<H>, log: LogRef) {
         if let Some(&(id, kind)) = self.by_log.get(&log) {
             let (base, durable_tail) = (cx.storage.base(log), cx.storage.durable_tail(log));
-            self.drive(cx, id, |machine| machine.on_log(kind, base, durable_tail));
+            if let Some(machine) = self.shards.get_mut(id).and_then(|led| led.machine.as_mut()) {
+                machine.on_log(kind, base, durable_tail);
+                if is_main(kind) {
+                    linger::end_if_large(cx, machine, log);
+                }
+            }
+            self.run(cx, id);
         }
         self.readable.push(log);
     }
@@ -315,10 +326,11 @@ impl Leader {
         if cx.is_on_etcd() {
             led.review_waits(cx);
             led.review_held(cx, &mut self.held);
+            self.lingering.watch(cx, id, led);
         }
         if let Some(machine) = &led.machine {
             for (follower, it) in (0..).map(FollowerIdx).zip(&led.followers) {
-                let wants = || machine.wants(follower, cx.mono);
+                let wants = || machine.lingering(follower) == 0 && machine.wants(follower, cx.mono);
                 self.shipping
                     .enqueue(it.broker, led.tenant, (id, follower), wants);
             }

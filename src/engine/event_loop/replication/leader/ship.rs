@@ -20,7 +20,7 @@ use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::batch::{Batch, RecentBatches};
 use super::catch_up::{CatchUpWindow, HeldBatch, Pace};
-use super::frames::Outgoing;
+use super::frames::{Outgoing, MAX_SHARED_BATCH_BYTES};
 use super::queue::{Entry, ReplicationQueue};
 use super::stream::TurnBatches;
 use super::Leader;
@@ -360,7 +360,17 @@ impl Leader {
             records <= fetch.max_records
                 && (records == 1 || batch.payloads.total_payload_bytes() <= 2 * fetch.max_bytes)
         };
-        if let Some(batch) = recent.filter(fits) {
+        // Records that have lingered went to the in-sync replica one commit at a time. One small batch of them all costs
+        // less than a request for each.
+        let is_fragment = |batch: &Batch| {
+            let end = fetch.from + batch.payloads.len() as u64;
+            let max_bytes = MAX_SHARED_BATCH_BYTES as usize;
+            end < cx.storage.durable_tail(fetch.log)
+                && cx
+                    .storage
+                    .is_newest_within(fetch.log, fetch.from, max_bytes)
+        };
+        if let Some(batch) = recent.filter(|batch| fits(batch) && !is_fragment(batch)) {
             return self.send_batch(cx, fetch, Ok(batch));
         }
         if let Some(read) = cx

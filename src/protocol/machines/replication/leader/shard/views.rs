@@ -4,6 +4,7 @@ use super::{FollowerIdx, HaltedReplica, ReportGate, ShardLeader, ShippedLog};
 use crate::ids::{Generation, NodeId};
 use crate::machines::replication::leader::cursor::{Cursor, CursorPhase};
 use crate::machines::replication::leader::opening::OpeningPhase;
+use crate::machines::replication::types::is_main;
 use crate::wire::internal::ReplicaLog;
 
 impl<G: ReportGate> ShardLeader<G> {
@@ -86,16 +87,28 @@ impl<G: ReportGate> ShardLeader<G> {
     }
 
     /// The largest number of records that any follower lacks in any of the shard's logs. Halted followers are not
-    /// counted.
+    /// counted, nor are records that linger.
     pub fn lag(&self) -> u64 {
         let of_log = |shipped: &ShippedLog| {
-            let cursors = shipped.cursors.iter();
-            let counted = cursors.filter(|cursor| cursor.halted().is_none());
-            let held = counted.map(|cursor| cursor.position().unwrap_or(shipped.base));
-            held.min()
-                .map_or(0, |held| shipped.synced.saturating_sub(held))
+            let cursors = (0..).map(FollowerIdx).zip(&shipped.cursors);
+            let counted = cursors.filter(|(_, cursor)| cursor.halted().is_none());
+            let lags = counted.map(|(follower, cursor)| {
+                let due_end = shipped.synced - self.lingering_in(follower, shipped.log);
+                due_end.saturating_sub(cursor.position().unwrap_or(shipped.base))
+            });
+            lags.max()
         };
-        self.logs.iter().map(of_log).max().unwrap_or(0)
+        self.logs.iter().filter_map(of_log).max().unwrap_or(0)
+    }
+
+    /// [`Self::lingering`] for any of the shard's logs.
+    #[doc(hidden)]
+    pub fn lingering_in(&self, follower: FollowerIdx, log: ReplicaLog) -> u64 {
+        if is_main(log) {
+            self.lingering(follower)
+        } else {
+            0
+        }
     }
 
     /// The replicas that the leader has stopped shipping to.

@@ -99,7 +99,7 @@ impl Rig {
     }
 
     /// An open shard with a leader and two caught-up followers, of which b is the in-sync replica.
-    fn three() -> Self {
+    pub(super) fn three() -> Self {
         let rig = Self::with(&[100, 100], true, |_| ()).open();
         assert_eq!((rig.named(), rig.commit()), ("b".into(), Some(100)));
         rig
@@ -161,11 +161,11 @@ impl Rig {
         true
     }
 
-    fn serve(&mut self, follower: FollowerIdx) {
+    pub(super) fn serve(&mut self, follower: FollowerIdx) {
         while self.step(follower) {}
     }
 
-    fn serve_all(&mut self) {
+    pub(super) fn serve_all(&mut self) {
         while (0..self.facts.len()).any(|at| self.step(FollowerIdx(at as u16))) {}
     }
 
@@ -197,7 +197,7 @@ impl Rig {
         change
     }
 
-    fn named(&self) -> String {
+    pub(super) fn named(&self) -> String {
         self.lead
             .leader
             .in_sync_replicas()
@@ -206,7 +206,7 @@ impl Rig {
             .collect()
     }
 
-    fn commit(&self) -> Option<u64> {
+    pub(super) fn commit(&self) -> Option<u64> {
         self.lead.leader.mark()
     }
 

@@ -3,6 +3,7 @@
 mod answers;
 mod base;
 mod in_sync;
+mod linger;
 mod opening;
 mod rebuild;
 mod reports;

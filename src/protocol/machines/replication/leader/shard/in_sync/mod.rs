@@ -18,6 +18,7 @@ mod conditional;
 mod hand_over;
 mod lag_limit;
 mod lease;
+mod linger;
 mod progress;
 mod start;
 mod steady;
@@ -35,6 +36,7 @@ use crate::machines::MonoTime;
 use backpressure::Role;
 use hand_over::HandOver;
 use lag_limit::LagLimit;
+use linger::Linger;
 use progress::{Offsets, Progress};
 
 pub use lease::takeover_wait;
@@ -118,6 +120,7 @@ pub(super) struct InSync {
     hand_over: HandOver,
     change: PlannedChange,
     lag_limit: Option<LagLimit>,
+    linger: Linger,
     /// No report of this leader with a majority has been stored yet, although followers have been running all along.
     is_starting: bool,
     /// Why the broker's storage is unfit to lead.
@@ -193,7 +196,11 @@ impl<G: ReportGate> ShardLeader<G> {
     /// and `poll_event`. `heard_at` returns when a broker last answered for any shard.
     #[inline]
     pub fn review(&mut self, now: MonoTime, heard_at: impl Fn(&NodeId) -> MonoTime) {
-        if self.review_steady(now).is_none() {
+        if self.review_steady(now).is_some() {
+            self.review_linger(now);
+        } else {
+            // First, so that the review sees the rounds without the time for which records have lingered.
+            self.end_linger(now);
             self.review_all(now, heard_at);
         }
     }

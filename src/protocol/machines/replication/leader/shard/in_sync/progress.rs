@@ -44,8 +44,10 @@ pub(super) struct Progress {
     pub is_slow: bool,
     round: Option<(MonoTime, Offsets)>,
     /// When another follower was first seen to hold all that the leader had synced at the start of this follower's
-    /// round.
+    /// round, less `head_start`.
     outrun_at: Option<MonoTime>,
+    /// How long the records of this round lingered for the other followers.
+    head_start: Duration,
     pub slow_at: Option<MonoTime>,
     /// While `is_slow`: when the follower last took a record, or else became slow.
     advanced_at: MonoTime,
@@ -68,7 +70,37 @@ impl Progress {
     #[inline]
     pub(super) fn outrun_since(&mut self, furthest: u64, now: MonoTime) -> Option<MonoTime> {
         let (_, target) = self.round.as_ref()?;
-        (furthest >= target[0]).then(|| *self.outrun_at.get_or_insert(now))
+        (furthest >= target[0]).then(|| self.on_outrun(now))
+    }
+
+    /// Returns when the follower would first have been outrun if no record had lingered, so that a linger puts off no
+    /// replacement of a stalled follower.
+    #[inline]
+    fn on_outrun(&mut self, now: MonoTime) -> MonoTime {
+        let head_start_us = self.head_start.as_micros() as u64;
+        let at = MonoTime::from_micros(now.as_micros().saturating_sub(head_start_us));
+        *self.outrun_at.get_or_insert(at)
+    }
+
+    /// For an in-sync replica: the records from `from` on become due to the other followers only now.
+    pub(super) fn note_head_start(&mut self, from: u64, now: MonoTime) {
+        if let Some((began, _)) = self.round.filter(|(_, target)| target[0] > from) {
+            self.head_start = now.since(began);
+        }
+    }
+
+    /// For any other follower: the records from `from` on become due to it only now.
+    pub(super) fn restart_round(&mut self, from: u64, now: MonoTime) {
+        if let Some((began, _)) = self.round.as_mut().filter(|(_, target)| target[0] > from) {
+            *began = now;
+        }
+    }
+
+    #[inline]
+    fn end_round(&mut self) {
+        self.round = None;
+        self.outrun_at = None;
+        self.head_start = Duration::ZERO;
     }
 
     pub(super) fn round_began(&self) -> Option<MonoTime> {
@@ -83,7 +115,7 @@ impl Progress {
     #[inline(always)]
     pub(super) fn advance(&mut self, synced: Offsets, now: MonoTime) {
         if reaches(self.held, synced) {
-            (self.round, self.outrun_at) = (None, None);
+            self.end_round();
             (self.is_near, self.is_slow) = (true, false);
             self.was_within_reach = true;
             return;
@@ -91,7 +123,8 @@ impl Progress {
         let (began, target) = *self.round.get_or_insert((now, synced));
         let is_quick = now < began + NEAR;
         if reaches(self.held, target) {
-            (self.round, self.outrun_at) = (Some((now, synced)), None);
+            self.end_round();
+            self.round = Some((now, synced));
             self.is_near = is_quick;
             self.was_within_reach = now < began + FAR;
             self.is_slow &= !is_quick;
@@ -181,7 +214,7 @@ impl InSync {
         if !counted.any(|other| reaches(other.progress.held, target)) {
             return;
         }
-        let since = *self.followers[place].progress.outrun_at.get_or_insert(now);
+        let since = self.followers[place].progress.on_outrun(now);
         let patience = self.spec.patience;
         let limit = || (heard_at() + patience).min(since + patience * BUSY_FACTOR);
         if self.is_due(since + patience, now) && self.is_due(limit(), now) {
