@@ -53,9 +53,13 @@ pub(super) struct Claims {
 }
 
 impl Claims {
+    pub(super) fn is_empty(&self) -> bool {
+        self.runs.is_empty()
+    }
+
     /// Empty if there are no claims.
     pub(super) fn to_numbers(&self) -> Vec<u64> {
-        if self.runs.is_empty() {
+        if self.is_empty() {
             return Vec::new();
         }
         let mut numbers = vec![self.saved_ms];

@@ -411,6 +411,8 @@ impl Group {
             DeliveryState::Ready => drop(self.ready.remove(&offset)),
             DeliveryState::Delayed { until } | DeliveryState::Claimed { until, .. } => {
                 self.due.remove(&(*until, offset));
+                // Otherwise the next load of the group would bring the claim or delay back from the log.
+                self.cursor.has_progress |= !self.cursor.newest_claims().is_empty();
             }
             DeliveryState::Taken | DeliveryState::Writing => {}
         }

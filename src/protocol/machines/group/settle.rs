@@ -80,7 +80,8 @@ pub(super) struct CursorWriter {
     pub writing: Option<CursorWrite>,
     /// The position moved, or the group was deleted, since the last write began.
     pub is_dirty: bool,
-    /// The out-of-order acks or failure counts (the *progress*) have changed since the last write began.
+    /// The out-of-order acks or failure counts (the *progress*) have changed since the last write began, or a claim that
+    /// it may hold has ended.
     pub has_progress: bool,
     /// The requests that wait for the next write: their tickets, and the answers to send.
     pub waiting: Vec<(u64, AfterWrite)>,

@@ -264,3 +264,16 @@ fn a_wait_ends_with_new_or_due_records_and_claims_none() {
     rig.pass(10_000);
     assert!(!rig.group.is_awaited());
 }
+
+#[test]
+fn a_released_claim_does_not_return_from_the_log() {
+    let mut rig = Rig::new(1);
+    rig.poll(1);
+    rig.hand_over(0);
+    rig.group.on_release(rig.now, 1, 0, 1);
+    assert_eq!(rig.run(), Some(GroupReply::Settled));
+    assert_eq!(rig.group.unused_since(), None, "evicted before the write");
+    rig.pass(1_000);
+    rig.restart();
+    assert_eq!(rig.poll(1), [(0, 1, 0)]);
+}
