@@ -120,7 +120,8 @@ impl World {
             }
             (Asked::Describe, Ok(GroupReply::Info(info))) => {
                 assert_eq!((info.committed, info.tail), (self.disk.position, self.tail));
-                assert!(info.in_flight + info.owed <= LIMITS.unsettled as u64);
+                let records = info.in_flight + info.owed + info.dead_letters;
+                assert!(records <= (LIMITS.unsettled + LIMITS.dead_letters) as u64);
             }
             (Asked::Delete, Ok(GroupReply::Deleted { .. })) => {
                 assert_eq!(self.disk.position, None);

@@ -49,9 +49,8 @@ impl Group {
         if offset < self.base {
             return self.answer(ticket, Err(GroupRefusal::Trimmed));
         }
-        if self.unsettled() >= self.limits.unsettled {
-            return self.answer(ticket, Err(GroupRefusal::UnsettledFull));
-        }
+        // A redrive needs no room (GRP-5): the record only moves from the dead letters to the unsettled ones, and no new
+        // record is delivered while those are at their limit.
         self.write_entry(offset, EntryWrite::Redrive { waiter: ticket });
     }
 

@@ -185,7 +185,9 @@ impl Group {
             let offsets = run.offsets.start..run.offsets.end.min(end);
             offsets.map(|offset| (offset, run.held))
         });
-        for (offset, held) in records.take(self.limits.unsettled) {
+        // Redriven records may exceed the limit, and must not cost the others their claims.
+        let most = self.limits.unsettled + self.redriven.len();
+        for (offset, held) in records.take(most) {
             if !self.redriven.contains_key(&offset) && !self.open_through(offset) {
                 continue;
             }
@@ -230,7 +232,7 @@ impl Group {
                 continue;
             }
             if !self.dead.contains(&offset) && !self.redriven.contains_key(&offset) {
-                if self.unsettled() >= self.limits.unsettled {
+                if self.open.len() >= self.limits.unsettled {
                     break;
                 }
                 let delivery = Delivery {

@@ -60,7 +60,7 @@ pub struct GroupLimits {
     pub poll_bytes: usize,
     /// The most log reads for one poll.
     pub poll_reads: u32,
-    /// The most records that are claimed or owed; at the limit no new record is delivered.
+    /// With so many records claimed or owed, no new record is delivered. Only redrives exceed it.
     pub unsettled: usize,
     /// The most dead letters. At the limit, a record that has used up its attempts stays unsettled.
     pub dead_letters: usize,
@@ -213,6 +213,7 @@ pub enum GroupRefusal {
     OutOfRange,
     #[error("an earlier change is still being written")]
     Busy,
+    /// Only brokers before 0.6.0 refuse a redrive for this reason.
     #[error("too many records of the group are unsettled")]
     UnsettledFull,
     #[error("the dead letter list is full")]

@@ -277,3 +277,27 @@ fn a_released_claim_does_not_return_from_the_log() {
     rig.restart();
     assert_eq!(rig.poll(1), [(0, 1, 0)]);
 }
+
+#[test]
+fn a_full_list_of_dead_letters_refuses_no_redrive() {
+    let mut rig = Rig::new(9);
+    rig.group.limits.attempts = 1;
+    rig.group.limits.unsettled = 2;
+    rig.group.limits.dead_letters = 4;
+    while !rig.offsets().is_empty() {
+        rig.pass(31_000);
+    }
+    let stuck = rig.group.describe();
+    assert_eq!((stuck.dead_letters, stuck.owed), (4, 2));
+    for offset in 0..4 {
+        rig.ask(GroupOp::Redrive { offset });
+    }
+    rig.pass(1_000);
+    assert_eq!(Vec::from_iter(&rig.group.dead), [&4, &5]);
+    let mut delivered = Vec::new();
+    while let batch @ [_, ..] = &rig.offsets()[..] {
+        rig.ack(batch.iter().copied());
+        delivered.extend_from_slice(batch);
+    }
+    assert_eq!(delivered, [0, 1, 2, 3, 6, 7, 8]);
+}
