@@ -144,6 +144,34 @@ def hung_command(c):
     assert printed == b"1\n3\n" and total(c, "dead_letters") == 1
 
 
+def redriven_lag(c):
+    def listed():
+        [group] = json.loads(c.run(f"felix-uring group list {EVENTS} --json"))["groups"]
+        return group
+
+    def reported():
+        answer = admin(c.facts["nodes"][0], "/lag")
+        # While the broker collects the rows, its answer is plain text.
+        rows = json.loads(answer)["groups"] if answer.startswith(b"{") else []
+        return [row["lag_records"] for row in rows if "/events" in row["shard"]]
+
+    # More than the checkpoints that a trim can add to the lag.
+    count = 10
+    fill(c, count)
+    c.run(f"felix-uring consume {EVENTS} --group g --failure-pause 0s --exec false", status=1)
+    until(lambda: listed()["dead_letters"] == count, "all are dead letters")
+    c.run(f"felix-uring group redrive {EVENTS} g --all --yes")
+    assert total(c, "lag") >= count
+    # The group is then no longer in memory.
+    restart(c, lambda _: None)
+    assert listed()["lag"] >= count and listed()["dead_letters"] == 0
+    until(lambda: min(reported(), default=0) >= count, "the broker counts the redriven records")
+    plan = json.loads(c.run(f"felix-uring trim {EVENTS} --all --dry-run --json"))
+    assert any(f"{count} redriven records" in line for line in plan["warnings"]), plan
+    assert c.run(f"felix-uring consume {EVENTS} --group g") == numbers(1, count)
+    assert listed()["lag"] < count
+
+
 def dead_letters(c):
     def group(command, flags="", **expected):
         return c.run(f"felix-uring group {command} {WIDE} g {flags}", **expected)
@@ -430,6 +458,7 @@ def outage(c):
 PARTS = [dying_readers, stalled_reader, counts, commands, long_job, trimmed_group, wide_group, unread_shards, token_file]
 PARTS += [interrupted_job, wrong_clock, lost_records, outage, backlog, copies, forgotten_publisher]
 PARTS += [closed_output, shared_pipe, hung_command, dead_letters, first_process, idle_workers, many_groups]
+PARTS += [redriven_lag]
 
 if __name__ == "__main__":
     signal.signal(signal.SIGALRM, lambda *_: sys.exit("timed out"))

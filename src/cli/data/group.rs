@@ -130,25 +130,53 @@ pub(super) async fn describe(client: &Client, shard: u32, group: &str) -> Result
     client.call(shard, &request).await.map_err(lookup_error)
 }
 
+async fn page_after(client: &Client, shard: u32, after: String) -> Result<CountedGroupPage> {
+    let request = request!(
+        client,
+        GroupList {
+            stream,
+            shard,
+            after,
+            request_id: 0
+        }
+    );
+    let request = later::wrap(GroupList::TYPE, &request);
+    Ok(client.call(shard, &request).await?)
+}
+
 pub(super) async fn groups_of(client: &Client, shard: u32) -> Result<Vec<CountedGroup>> {
     let (mut groups, mut next) = (Vec::new(), Some(String::new()));
     while let Some(after) = next {
-        let request = request!(
-            client,
-            GroupList {
-                stream,
-                shard,
-                after,
-                request_id: 0
-            }
-        );
-        let page: CountedGroupPage = client
-            .call(shard, &later::wrap(GroupList::TYPE, &request))
-            .await?;
+        let page = page_after(client, shard, after).await?;
         groups.extend(page.groups);
         next = page.next;
     }
     Ok(groups)
+}
+
+/// The unfinished redriven records below the position in `info`. Only the list of groups has their number.
+pub(super) async fn count_redriven(
+    client: &Client,
+    shard: u32,
+    group: &str,
+    info: &GroupInfo,
+) -> Result<u64> {
+    if info.in_flight + info.owed == 0 {
+        return Ok(0);
+    }
+    // A prefix of the name sorts before it, and after most other names.
+    let mut after = group.to_owned();
+    after.pop();
+    loop {
+        let page = page_after(client, shard, after).await?;
+        if let Some(listed) = page.groups.iter().find(|listed| listed.group == group) {
+            return Ok(listed.redriven);
+        }
+        match page.next {
+            Some(next) if next.as_str() < group => after = next,
+            Some(_) | None => return Ok(0),
+        }
+    }
 }
 
 /// The lag of a `group` that has never read this shard, and so will begin at its start.
@@ -226,9 +254,9 @@ impl Named {
                     .await?
                     .iter()
                     .any(|it| it.group == self.group);
-            let lag = it
-                .tail
-                .saturating_sub(it.committed.unwrap_or(0).max(oldest));
+            let position = it.committed.unwrap_or(0).max(oldest);
+            let redriven = count_redriven(client, shard, &self.group, &it).await?;
+            let lag = it.tail.saturating_sub(position) + redriven;
             let row = json!({
                 "shard": shard, "position": it.committed, "end": it.tail, "lag": lag,
                 "in_flight": it.in_flight, "owed": it.owed, "dead_letters": it.dead_letters,

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::client::each;
 use super::clock::{Dated, PositionOrAge, SECOND_US};
-use super::group::{describe, groups_of};
+use super::group::{count_redriven, describe, groups_of};
 use super::position::Position;
 use super::target::{Consent, Output, Target};
 use super::{CommandError, Result};
@@ -110,6 +110,8 @@ struct Cut {
 /// What a trim takes from one consumer group.
 struct Loss {
     unfinished: u64,
+    /// The redriven records below the group's position. A trim that ends below it may spare some of them.
+    redriven: u64,
     dead_letters: usize,
 }
 
@@ -147,6 +149,7 @@ impl Cut {
         let position = info.committed.unwrap_or(0).max(oldest);
         let mut loss = Loss {
             unfinished: before.saturating_sub(position),
+            redriven: count_redriven(client, shard, group, &info).await?,
             dead_letters: 0,
         };
         if info.dead_letters > 0 {
@@ -204,6 +207,12 @@ async fn losses_of_groups(client: &Client, cuts: &[Cut]) -> Result<Vec<String>> 
         if unfinished > 0 {
             lines.push(format!(
                 "the group {group:?} has not finished {unfinished} of them"
+            ));
+        }
+        let redriven: u64 = losses.iter().map(|loss| loss.redriven).sum();
+        if redriven > 0 {
+            lines.push(format!(
+                "the group {group:?} loses up to {redriven} redriven records that it has not finished"
             ));
         }
         let dead_letters: usize = losses.iter().map(|loss| loss.dead_letters).sum();

@@ -20,8 +20,15 @@ const CLOCK_LEEWAY: Duration = Duration::from_secs(60);
 /// The first question makes a new leader load the positions of idle groups.
 const LAG_ATTEMPTS: usize = 4;
 
-/// The unfinished records by stream, consumer group and shard.
-type Lags = BTreeMap<Name, BTreeMap<String, BTreeMap<u32, u64>>>;
+/// By stream and consumer group.
+type Lags = BTreeMap<Name, BTreeMap<String, Backlog>>;
+
+#[derive(Default)]
+struct Backlog {
+    /// The unfinished records by shard.
+    lags: BTreeMap<u32, u64>,
+    dead_letters: u64,
+}
 
 pub(super) struct Effects<'a> {
     admins: &'a Admins,
@@ -118,23 +125,29 @@ impl<'a> Effects<'a> {
         })
     }
 
-    /// A line for each consumer group that has unfinished records in the stream.
+    /// A line for each consumer group that has unfinished records in the stream, and for each that has dead letters.
     pub(super) fn readers(&self, view: &View, name: &Name) -> Vec<String> {
         if name.kind != ShardKind::Stream {
             return Vec::new();
         }
         let groups = self.lags.get_or_init(|| self.ask_lags(view)).get(name);
         let mut lines = Vec::new();
-        for (group, lags) in groups.into_iter().flatten() {
+        for (group, backlog) in groups.into_iter().flatten() {
             let mut total = 0;
             for (id, state) in view.shards_of(name) {
                 // A group that the shard does not know has read nothing there.
                 let unread = || self.logs(view).records(&state.leader.node, id);
-                total += lags.get(&id.shard).copied().unwrap_or_else(unread);
+                total += backlog.lags.get(&id.shard).copied().unwrap_or_else(unread);
             }
             if total > 0 {
                 lines.push(format!(
                     "the group {group:?} has not finished {total} of them"
+                ));
+            }
+            if backlog.dead_letters > 0 {
+                lines.push(format!(
+                    "the group {group:?} has {} dead letters among them",
+                    backlog.dead_letters
                 ));
             }
         }
@@ -163,8 +176,9 @@ impl<'a> Effects<'a> {
                 let shard = Name::parse_shard(text(&row["shard"]));
                 if let (Some(shard), Some(lag)) = (shard, row["lag_records"].as_u64()) {
                     let groups = lags.entry(Name::of(&shard)).or_default();
-                    let shards = groups.entry(text(&row["group"]).to_owned()).or_default();
-                    shards.insert(shard.shard, lag);
+                    let backlog = groups.entry(text(&row["group"]).to_owned()).or_default();
+                    backlog.lags.insert(shard.shard, lag);
+                    backlog.dead_letters += row["dead_letters"].as_u64().unwrap_or(0);
                 }
             }
         }

@@ -57,7 +57,9 @@ pub struct GroupLag {
     pub group: String,
     /// The stored position.
     pub offset: Option<u64>,
+    /// With the redriven records that the position has passed.
     pub lag_records: u64,
+    pub dead_letters: u64,
 }
 
 #[derive(Debug)]

@@ -86,16 +86,22 @@ async fn a_deletion_is_judged_by_the_brokers_default_and_names_its_readers() {
     fill(&brokers).await;
     let raised = operator.json(&format!("set {S0} --retention-age 365d --yes"));
     let reader = "the group \"g\" has not finished 2";
+    let letters = "the group \"g\" has 1 dead letters";
     announces(
         &operator,
         &apply(&brokers, &with_stream("")),
-        &["older than 1d are deleted", "holds 3 records", reader],
+        &[
+            "older than 1d are deleted",
+            "holds 3 records",
+            reader,
+            letters,
+        ],
     );
     assert_eq!(raised["warnings"], json!([]));
     announces(
         &operator,
         &format!("remove {S0} --wait"),
-        &["deleted", reader],
+        &["deleted", reader, letters],
     );
     announces(&operator, "export", &["s0 are deleted"]);
 }

@@ -1,11 +1,12 @@
 //! The lag and the dead letters of every consumer group, also of those whose consumers have gone.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_protocol::ids::{ShardId, ShardKind};
-use felix_uring_protocol::machines::cache::CacheLog;
-use felix_uring_protocol::machines::group::entry::{of_position_value, DeadEntry};
+use felix_uring_protocol::machines::cache::{CacheIndex, CacheLog};
+use felix_uring_protocol::machines::group::entry::of_position_value;
 use felix_uring_protocol::wire::client::later::CountedGroup;
 use storage_uring::LogKind;
 
@@ -15,7 +16,7 @@ use crate::shared::lag::{CoreLag, GroupLag};
 
 /// Groups in one answer to a client, which then needs no reserved room.
 const PAGE_GROUPS: usize = 100;
-/// Logs of positions that one listing starts to read.
+/// Shards whose positions and dead letters one listing starts to read.
 const MAX_LOADS: usize = 256;
 
 /// Between two updates of the gauge of the largest lag.
@@ -29,52 +30,13 @@ impl Groups {
         }
         self.lag_due = cx.mono + LAG_PERIOD;
         let mut largest = 0;
-        self.each_lag(cx, caches, &mut CoreLag::default(), |_, _, _, records| {
-            largest = records.max(largest)
+        self.each_lag(cx, caches, &mut CoreLag::default(), |_, _, backlog| {
+            largest = backlog.lag.max(largest)
         });
-        let dead_letters = self.count_dead_letters(cx, caches);
+        let dead_letters = count_dead_letters(cx, caches);
         let health = cx.state.metrics().health(cx.index.into());
         health.group_lag_records.set(largest);
         health.group_dead_letter_records.set(dead_letters);
-    }
-
-    /// The dead letters of all shards that this core leads. Redriven ones count while their group is not in memory,
-    /// since telling them apart would take a look at each.
-    fn count_dead_letters(&self, cx: &mut Leading<impl Host>, caches: &mut Caches) -> u64 {
-        let (mut count, mut loads) = (0, 0);
-        for route in Arc::clone(&cx.routes).shards_on(cx.index) {
-            let shard = &route.shard_id;
-            if !route.is_local || loads >= MAX_LOADS || !has_letters_log(cx, shard) {
-                continue;
-            }
-            let key = (Arc::clone(shard), CacheLog::DeadLetters);
-            if cx.check_leads(shard, route.generation).is_err() {
-                continue;
-            }
-            if caches.load(cx, &key) == Ok(false) {
-                loads += 1;
-                continue;
-            }
-            let stored = caches.index(&key).and_then(|index| index.values());
-            let running = self.shards.get(shard).into_iter().flatten();
-            let redriven = running.map(|(_, running)| running.machine.letter_counts().1);
-            count += stored.map_or(0, |it| it.keys().saturating_sub(redriven.sum()));
-        }
-        count as u64
-    }
-
-    fn dead_letters_of(&self, caches: &Caches, shard: &Arc<ShardId>, group: &str) -> usize {
-        if let Some(running) = self.shards.get(shard).and_then(|it| it.get(group)) {
-            return running.machine.letter_counts().0;
-        }
-        let index = caches.index(&(Arc::clone(shard), CacheLog::DeadLetters));
-        let Some(letters) = index.and_then(|index| index.values()) else {
-            return 0;
-        };
-        let keys = letters.letters_of(group);
-        let values = keys.iter().filter_map(|key| letters.resident(key));
-        let entries = values.filter_map(|value| DeadEntry::of_value(value).ok());
-        entries.filter(|entry| entry.0 == DeadEntry::Dead).count()
     }
 
     /// Adds the groups and the ends of the streams that this core serves.
@@ -85,25 +47,26 @@ impl Groups {
         lag: &mut CoreLag,
     ) {
         let mut groups = Vec::new();
-        self.each_lag(cx, caches, lag, |shard, group, offset, lag_records| {
+        self.each_lag(cx, caches, lag, |shard, group, backlog| {
             groups.push(GroupLag {
                 shard: Arc::clone(shard),
                 group: group.to_owned(),
-                offset,
-                lag_records,
+                offset: backlog.position,
+                lag_records: backlog.lag,
+                dead_letters: backlog.dead_letters,
             })
         });
         groups.sort_unstable_by(|a, b| (&a.shard, &a.group).cmp(&(&b.shard, &b.group)));
         lag.groups.append(&mut groups);
     }
 
-    /// Gives `each` the shard, name, position and lag of every group, and `lag` the ends of the streams.
+    /// Gives `each` the shard, name and backlog of every group, and `lag` the ends of the streams.
     fn each_lag(
         &self,
         cx: &mut Leading<impl Host>,
         caches: &mut Caches,
         lag: &mut CoreLag,
-        mut each: impl FnMut(&Arc<ShardId>, &str, Option<u64>, u64),
+        mut each: impl FnMut(&Arc<ShardId>, &str, Backlog),
     ) {
         for route in Arc::clone(&cx.routes).shards_on(cx.index) {
             let shard = &route.shard_id;
@@ -116,17 +79,27 @@ impl Groups {
             if cx.check_leads(shard, route.generation).is_err() {
                 continue;
             }
-            let (base, end) = (cx.oldest(log), cx.readable(log).end());
-            lag.ends.push((Arc::clone(shard), end));
-            let key = (Arc::clone(shard), CacheLog::Cursors);
-            if cx.storage.holds(&log_name(shard, LogKind::Cursors))
-                && (lag.shards_loading >= MAX_LOADS || caches.load(cx, &key) == Ok(false))
-            {
+            let readable = cx.oldest(log)..cx.readable(log).end();
+            lag.ends.push((Arc::clone(shard), readable.end));
+            let has_cursors = cx.storage.holds(&log_name(shard, LogKind::Cursors));
+            let cursors = has_cursors.then_some(CacheLog::Cursors);
+            let letters = has_letters_log(cx, shard).then_some(CacheLog::DeadLetters);
+            let mut is_loading = false;
+            for kind in cursors.into_iter().chain(letters) {
+                is_loading |= lag.shards_loading >= MAX_LOADS
+                    || caches.load(cx, &(Arc::clone(shard), kind)) == Ok(false);
+            }
+            if is_loading {
                 lag.shards_loading += 1;
                 continue;
             }
-            for (group, offset) in self.positions(caches, shard) {
-                each(shard, group, offset, lag_of(offset, base, end));
+            let letters = letters_of(caches, shard);
+            for (group, position) in self.positions(caches, shard) {
+                each(
+                    shard,
+                    group,
+                    Backlog::of(group, position, letters, &readable),
+                );
             }
         }
     }
@@ -179,16 +152,68 @@ impl Groups {
             .then(|| page.select_nth_unstable(PAGE_GROUPS - 1).1 .0.to_owned());
         page.truncate(PAGE_GROUPS);
         page.sort_unstable();
-        let (base, end) = (cx.oldest(log), cx.readable(log).end());
-        let listed = |(group, offset): (&str, _)| {
-            let dead_letters = self.dead_letters_of(caches, shard, group) as u64;
-            CountedGroup::new(group, lag_of(offset, base, end), dead_letters)
+        let readable = cx.oldest(log)..cx.readable(log).end();
+        let letters = letters_of(caches, shard);
+        let listed = |(group, position): (&str, _)| {
+            let backlog = Backlog::of(group, position, letters, &readable);
+            let mut listed = CountedGroup::new(group, backlog.lag, backlog.dead_letters);
+            listed.redriven = backlog.redriven;
+            listed
         };
         Ok(Response::Groups(
             page.into_iter().map(listed).collect(),
             next,
         ))
     }
+}
+
+/// What a group has yet to finish in one shard.
+struct Backlog {
+    position: Option<u64>,
+    /// The readable offsets from the position on, and `redriven`.
+    lag: u64,
+    /// The redriven records that the position has passed.
+    redriven: u64,
+    dead_letters: u64,
+}
+
+impl Backlog {
+    /// `letters` is the shard's log of dead letters, and `readable` the offsets of its records.
+    fn of(
+        group: &str,
+        position: Option<u64>,
+        letters: Option<&CacheIndex>,
+        readable: &Range<u64>,
+    ) -> Self {
+        let from = position.unwrap_or(0).max(readable.start);
+        let passed = readable.start..from;
+        let redriven = letters.map_or(0, |index| index.count_redriven(group, passed)) as u64;
+        Self {
+            position,
+            lag: readable.end.saturating_sub(from) + redriven,
+            redriven,
+            dead_letters: letters.map_or(0, |index| index.count_dead_letters(Some(group))) as u64,
+        }
+    }
+}
+
+/// The dead letters of the shards that this core leads, as far as [`Groups::each_lag`] has had their logs loaded.
+fn count_dead_letters(cx: &mut Leading<impl Host>, caches: &Caches) -> u64 {
+    let mut count = 0;
+    for route in Arc::clone(&cx.routes).shards_on(cx.index) {
+        let Some(letters) = letters_of(caches, &route.shard_id) else {
+            continue;
+        };
+        if route.is_local && cx.check_leads(&route.shard_id, route.generation).is_ok() {
+            count += letters.count_dead_letters(None);
+        }
+    }
+    count as u64
+}
+
+fn letters_of<'a>(caches: &'a Caches, shard: &Arc<ShardId>) -> Option<&'a CacheIndex> {
+    let key = (Arc::clone(shard), CacheLog::DeadLetters);
+    caches.index(&key)?.values()
 }
 
 /// Whether the shard's log of dead letters holds anything. If not, it gets no index.
@@ -199,8 +224,4 @@ fn has_letters_log(cx: &Context<impl Host>, shard: &ShardId) -> bool {
     let name = log_name(shard, LogKind::DeadLetters);
     let log = cx.storage.holds(&name).then(|| cx.storage.open_log(&name));
     matches!(log, Some(Ok(log)) if cx.storage.tail(log) > cx.storage.base(log))
-}
-
-fn lag_of(position: Option<u64>, base: u64, end: u64) -> u64 {
-    end.saturating_sub(position.unwrap_or(0).max(base))
 }

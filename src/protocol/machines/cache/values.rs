@@ -129,6 +129,20 @@ impl CacheIndex {
             .collect()
     }
 
+    /// In a dead-letter log: how many dead letters `group` has, or all groups together. Redriven ones do not count.
+    #[doc(hidden)]
+    pub fn count_dead_letters(&self, group: Option<&str>) -> usize {
+        let letters = self.letters.as_ref();
+        letters.map_or(0, |letters| letters.count_dead(group))
+    }
+
+    /// In a dead-letter log: how many of `offsets` were redriven for `group`, and are not finished.
+    #[doc(hidden)]
+    pub fn count_redriven(&self, group: &str, offsets: std::ops::Range<u64>) -> usize {
+        let letters = self.letters.as_ref();
+        letters.map_or(0, |letters| letters.count_redriven(group, offsets))
+    }
+
     /// The offset of the next record to apply.
     pub fn next_offset(&self) -> u64 {
         self.next_offset
@@ -510,8 +524,9 @@ impl CacheIndex {
         self.add_expiry(expires_at_ms, offset, key);
         if let Some(old) = self.entries.insert(key, entry) {
             self.forget(key, &old);
-        } else if let Some(letters) = &mut self.letters {
-            letters.insert(key);
+        }
+        if let Some(letters) = &mut self.letters {
+            letters.insert(key, &value);
         }
         self.keep(offset, value);
     }

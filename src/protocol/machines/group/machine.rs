@@ -278,12 +278,6 @@ impl Group {
         (self.is_still() && is_stored && self.due.is_empty()).then_some(self.last_asked)
     }
 
-    /// The number of dead letters, and that of redriven ones that are not finished.
-    #[doc(hidden)]
-    pub fn letter_counts(&self) -> (usize, usize) {
-        (self.dead.len(), self.redriven.len())
-    }
-
     /// Whether no write, read or poll of the group is pending.
     pub fn is_still(&self) -> bool {
         !self.is_awaited()

@@ -98,10 +98,13 @@ impl CountedGroupPage {
 #[non_exhaustive]
 pub struct CountedGroup {
     pub group: String,
-    /// The readable offsets from its position on.
+    /// The readable offsets from its position on, and `redriven`.
     pub lag: u64,
     /// `None` from a broker before 0.5.0.
     pub dead_letters: Option<u64>,
+    /// The unfinished redriven records below its position; 0 from a broker before 0.6.0.
+    #[serde(default)]
+    pub redriven: u64,
 }
 
 impl CountedGroup {
@@ -110,6 +113,7 @@ impl CountedGroup {
             group: group.to_owned(),
             lag,
             dead_letters: Some(dead_letters),
+            redriven: 0,
         }
     }
 }
