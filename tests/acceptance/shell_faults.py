@@ -144,6 +144,18 @@ def hung_command(c):
     assert printed == b"1\n3\n" and total(c, "dead_letters") == 1
 
 
+def dead_worker(c):
+    """A command with a process group of its own ends with its worker, even one that ignores SIGTERM."""
+    for ending, trap in (signal.SIGHUP, "-"), (signal.SIGKILL, '""'):
+        fill(c, 1)
+        job = f"trap {trap} TERM; sleep 1; echo began; sleep {PATIENCE_S // 2}; echo outlived"
+        consume = f"felix-uring consume {EVENTS} --group g --exec-timeout 1h --exec '{job}'"
+        worker = c.start(f"exec env --default-signal=HUP {consume}", start_new_session=True, bufsize=0)
+        assert worker.stdout.readline() == b"began\n"
+        os.killpg(worker.pid, ending)
+        assert worker.stdout.read() == b"" and worker.wait(PATIENCE_S) == -ending
+
+
 def redriven_lag(c):
     def listed():
         [group] = json.loads(c.run(f"felix-uring group list {EVENTS} --json"))["groups"]
@@ -458,7 +470,7 @@ def outage(c):
 PARTS = [dying_readers, stalled_reader, counts, commands, long_job, trimmed_group, wide_group, unread_shards, token_file]
 PARTS += [interrupted_job, wrong_clock, lost_records, outage, backlog, copies, forgotten_publisher]
 PARTS += [closed_output, shared_pipe, hung_command, dead_letters, first_process, idle_workers, many_groups]
-PARTS += [redriven_lag]
+PARTS += [dead_worker, redriven_lag]
 
 if __name__ == "__main__":
     signal.signal(signal.SIGALRM, lambda *_: sys.exit("timed out"))

@@ -9,9 +9,10 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::claims::Job;
+use super::watchdog::Watchdog;
 use crate::data::consume::Consume;
 use crate::data::print::Format;
 use crate::data::{CommandError, Result};
@@ -20,6 +21,8 @@ const SHELL: &str = "/bin/sh";
 
 /// How long a command that has overrun its time limit gets between SIGTERM and SIGKILL.
 const KILL_AFTER: Duration = Duration::from_secs(5);
+/// How often its process group is checked meanwhile. The kernel does not report that a group has become empty.
+const GROUP_CHECK: Duration = Duration::from_millis(20);
 const DEFAULT_FAILURE_PAUSE: Duration = Duration::from_secs(30);
 
 pub(super) struct Exec {
@@ -27,6 +30,8 @@ pub(super) struct Exec {
     is_json: bool,
     /// With a limit, each run has a process group of its own, so that all its programs can be ended.
     time_limit: Option<Duration>,
+    /// Runs if there is a time limit.
+    watchdog: Option<Watchdog>,
     pub failure_pause: Duration,
     /// The process id of the shell that runs.
     running: Mutex<Option<libc::pid_t>>,
@@ -55,10 +60,14 @@ impl Exec {
                 "--exec is not a valid command for {SHELL}"
             )));
         }
+        let watchdog = args
+            .exec_timeout
+            .map(|_| Watchdog::start(SHELL, KILL_AFTER));
         Ok(Self {
             script: script.to_owned(),
             is_json: args.json,
             time_limit: args.exec_timeout,
+            watchdog: watchdog.transpose().map_err(CommandError::failed)?,
             failure_pause: (args.failure_pause).map_or(DEFAULT_FAILURE_PAUSE, Duration::from_secs),
             running: Mutex::default(),
         })
@@ -90,6 +99,7 @@ impl Exec {
             shell
         };
         let group = shell.id() as libc::pid_t;
+        self.watch(Some(group));
         let ending = std::thread::scope(|scope| {
             let (exit, exited) = mpsc::channel();
             let limit = self.time_limit;
@@ -101,8 +111,15 @@ impl Exec {
             }
             status.map(Ending::Exited)
         });
+        self.watch(None);
         *self.running() = None;
         ending
+    }
+
+    fn watch(&self, group: Option<libc::pid_t>) {
+        if let Some(watchdog) = &self.watchdog {
+            watchdog.watch(group);
+        }
     }
 
     fn running(&self) -> MutexGuard<'_, Option<libc::pid_t>> {
@@ -143,10 +160,25 @@ fn enforce(limit: Duration, group: libc::pid_t, exited: &Receiver<()>) -> bool {
     if exited.recv_timeout(limit) != Err(RecvTimeoutError::Timeout) {
         return false;
     }
-    signal_group(group, libc::SIGTERM);
-    let _ = exited.recv_timeout(KILL_AFTER);
-    signal_group(group, libc::SIGKILL);
+    end_group(group, KILL_AFTER);
     true
+}
+
+/// Waits for the whole group: SIGTERM ends the shell at once, while the programs that it has started may still clean up.
+fn end_group(group: libc::pid_t, kill_after: Duration) {
+    signal_group(group, libc::SIGTERM);
+    let deadline = Instant::now() + kill_after;
+    while has_members(group) {
+        if Instant::now() >= deadline {
+            return signal_group(group, libc::SIGKILL);
+        }
+        std::thread::sleep(GROUP_CHECK);
+    }
+}
+
+fn has_members(group: libc::pid_t) -> bool {
+    // SAFETY: takes no pointer, and the signal 0 is not delivered.
+    unsafe { libc::killpg(group, 0) == 0 }
 }
 
 fn signal_group(group: libc::pid_t, signal: libc::c_int) {
@@ -176,4 +208,46 @@ fn file_in_memory(bytes: &[u8]) -> io::Result<File> {
     let file = unsafe { File::from_raw_fd(fd) };
     file.write_all_at(bytes, 0)?;
     Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader};
+
+    use super::*;
+
+    /// Ends `program`, which a shell has started, once it has printed a line. Returns what it prints after that.
+    fn last_words(program: &str, kill_after: Duration) -> String {
+        let mut shell = Command::new(SHELL)
+            .args(["-c", r#"sh -c "$0" $$; true"#, program])
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .process_group(0)
+            .spawn()
+            .unwrap();
+        let group = shell.id() as libc::pid_t;
+        let mut output = BufReader::new(shell.stdout.take().unwrap());
+        output.read_line(&mut String::new()).unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| shell.wait().unwrap());
+            end_group(group, kill_after);
+        });
+        io::read_to_string(output).unwrap()
+    }
+
+    #[test]
+    fn a_program_may_clean_up_after_its_shell_has_died() {
+        // `$0` is the process id of the shell.
+        let program =
+            "trap 'while kill -0 $0; do sleep 0.1; done; sleep 0.2; echo clean; exit' TERM
+            echo began
+            while :; do sleep 0.1; done";
+        assert_eq!(last_words(program, Duration::from_secs(60)), "clean\n");
+    }
+
+    #[test]
+    fn a_program_that_ignores_sigterm_is_killed() {
+        let program = "trap '' TERM; echo began; sleep 60; echo survived";
+        assert_eq!(last_words(program, GROUP_CHECK), "");
+    }
 }

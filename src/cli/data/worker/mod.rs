@@ -16,6 +16,7 @@ mod output;
 mod settle;
 mod shared;
 mod sink;
+mod watchdog;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
