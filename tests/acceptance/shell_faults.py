@@ -156,6 +156,17 @@ def dead_worker(c):
         assert worker.stdout.read() == b"" and worker.wait(PATIENCE_S) == -ending
 
 
+def bad_run(c):
+    """The records behind a run of bad ones get their turn before the bad ones are retried."""
+    bad = 20
+    fill(c, bad + 5)
+    job = f"read -r job; echo $job; test $job -gt {bad}"
+    runs = c.run(f"felix-uring consume {EVENTS} --group g --exec '{job}'", status=1, says="slows down").split()
+    assert runs[: bad + 1] == numbers(1, bad + 1).split(), runs
+    assert len(runs) == 2 * bad + 5, runs
+    until(lambda: total(c, "dead_letters") == bad, "the bad records are dead letters")
+
+
 def redriven_lag(c):
     def listed():
         [group] = json.loads(c.run(f"felix-uring group list {EVENTS} --json"))["groups"]
@@ -470,7 +481,7 @@ def outage(c):
 PARTS = [dying_readers, stalled_reader, counts, commands, long_job, trimmed_group, wide_group, unread_shards, token_file]
 PARTS += [interrupted_job, wrong_clock, lost_records, outage, backlog, copies, forgotten_publisher]
 PARTS += [closed_output, shared_pipe, hung_command, dead_letters, first_process, idle_workers, many_groups]
-PARTS += [dead_worker, redriven_lag]
+PARTS += [dead_worker, bad_run, redriven_lag]
 
 if __name__ == "__main__":
     signal.signal(signal.SIGALRM, lambda *_: sys.exit("timed out"))

@@ -45,7 +45,7 @@ pub(crate) struct Consume {
     /// End a run of the command that takes longer, and count it as failed [default: no limit]
     #[arg(long, value_name = "TIME", requires = "exec", value_parser = time_limit)]
     pub(super) exec_timeout: Option<Duration>,
-    /// The longest pause between runs while the command fails for every record; 0s: never pause [default: 30s]
+    /// The longest pause between retries while the command fails for every record; 0s: never pause [default: 30s]
     #[arg(long, value_name = "TIME", requires = "exec", value_parser = seconds)]
     pub(super) failure_pause: Option<u64>,
     /// Stop after N records

@@ -1,18 +1,19 @@
 //! Tells a failing command from bad records, as a circuit breaker does. No I/O.
 //!
-//! If the command fails for several records and succeeds for none, the fault is probably not theirs. The worker then
-//! pauses between jobs and lets each failed record rest for long, so that few attempts are used up until the fault ends.
+//! If the command fails for several records and succeeds for none, either they are all bad or the fault is not theirs.
+//! Only a record that has not failed yet can tell which, and its first attempt makes no dead letter. So the worker goes
+//! on with such records, and slows down only its retries, which are what would bury a backlog.
 
 use std::time::{Duration, Instant};
 
-use super::claims::Claim;
+use super::claims::Job;
 
 /// So many records must fail in a row.
 const RECORDS_TO_OPEN: usize = 3;
-/// For so long after a success, the failure of a record that has failed before is taken for its own fault.
-const TRUST: Duration = Duration::from_secs(10);
+/// Between any two jobs while the command is failing, so that the worker does not flood what the command depends on.
+pub(super) const PROBE_PAUSE: Duration = Duration::from_millis(100);
 const SHORTEST_PAUSE: Duration = Duration::from_millis(250);
-/// The pause is the time for which the command has been failing, divided by this.
+/// The pause before a retry is the time for which the command has been failing, divided by this.
 const FAILING_PER_PAUSE: u32 = 4;
 /// What each attempt adds to a failed record's rest, and the longest rest.
 const RETRY_STEP: Duration = Duration::from_secs(1);
@@ -26,15 +27,20 @@ const LONGEST_OPEN_RETRY: Duration = Duration::from_secs(60);
 pub(super) struct Verdict {
     /// Until its record comes again.
     pub retry_after: Duration,
-    /// Until this worker claims another.
-    pub pause: Duration,
+    /// Until this worker claims a record that has failed before.
+    pub retry_pause: Duration,
 }
 
 pub(super) struct Breaker {
     /// Zero turns the breaker off.
     longest_pause: Duration,
-    succeeded_at: Option<Instant>,
-    /// The shard and offset of records that have failed since then.
+    has_succeeded: bool,
+    /// The append time of the newest record that this worker has run.
+    newest_us: u64,
+    /// `newest_us` at the last success, if that was a first attempt. A record up to this time that fails again is taken
+    /// to be bad, since the command has worked for another. A successful retry shows that records fail without being bad.
+    overtaken_us: Option<u64>,
+    /// The shard and offset of records that have failed since the last success, and are not taken to be bad.
     suspects: Vec<(u32, u64)>,
     open_since: Option<Instant>,
 }
@@ -43,14 +49,16 @@ impl Breaker {
     pub(super) fn new(longest_pause: Duration) -> Self {
         Self {
             longest_pause,
-            succeeded_at: None,
+            has_succeeded: false,
+            newest_us: 0,
+            overtaken_us: None,
             suspects: Vec::new(),
             open_since: None,
         }
     }
 
     pub(super) fn has_succeeded(&self) -> bool {
-        self.succeeded_at.is_some()
+        self.has_succeeded
     }
 
     /// Whether the command is taken to be failing.
@@ -58,114 +66,240 @@ impl Breaker {
         self.open_since.is_some()
     }
 
-    pub(super) fn on_success(&mut self, now: Instant) {
-        self.succeeded_at = Some(now);
+    pub(super) fn on_success(&mut self, job: &Job) {
+        self.has_succeeded = true;
+        self.newest_us = self.newest_us.max(job.record.time_us);
+        self.overtaken_us = (job.attempts == 1).then_some(self.newest_us);
         self.suspects.clear();
         self.open_since = None;
     }
 
-    pub(super) fn on_failure(&mut self, now: Instant, claim: Claim) -> Verdict {
-        let record = (claim.shard, claim.offset);
-        let is_trusted = self.succeeded_at.is_some_and(|at| now < at + TRUST);
-        let is_evidence = (claim.attempts == 1 || !is_trusted) && !self.suspects.contains(&record);
+    pub(super) fn on_failure(&mut self, now: Instant, job: &Job) -> Verdict {
+        self.newest_us = self.newest_us.max(job.record.time_us);
+        let record = (job.record.shard, job.record.offset);
+        let is_evidence = !self.is_bad(job) && !self.suspects.contains(&record);
         if is_evidence && !self.is_open() && !self.longest_pause.is_zero() {
             self.suspects.push(record);
             self.open_since = (self.suspects.len() >= RECORDS_TO_OPEN).then_some(now);
         }
         let Some(since) = self.open_since else {
             return Verdict {
-                retry_after: (RETRY_STEP * claim.attempts.saturating_sub(1)).min(LONGEST_RETRY),
-                pause: Duration::ZERO,
+                retry_after: (RETRY_STEP * job.attempts.saturating_sub(1)).min(LONGEST_RETRY),
+                retry_pause: Duration::ZERO,
             };
         };
         let pause = ((now - since) / FAILING_PER_PAUSE).max(SHORTEST_PAUSE);
         Verdict {
-            retry_after: (OPEN_RETRY_STEP * claim.attempts).min(LONGEST_OPEN_RETRY),
-            pause: pause.min(self.longest_pause),
+            retry_after: (OPEN_RETRY_STEP * job.attempts).min(LONGEST_OPEN_RETRY),
+            retry_pause: pause.min(self.longest_pause),
         }
+    }
+
+    fn is_bad(&self, failed: &Job) -> bool {
+        let is_overtaken = |time_us| failed.record.time_us <= time_us;
+        failed.attempts > 1 && self.overtaken_us.is_some_and(is_overtaken)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::ops::Range;
 
-    const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-    const JOB_TIME: Duration = Duration::from_millis(10);
+    use super::*;
+    use crate::data::print::Record;
+
     const ATTEMPTS: u32 = 5;
 
-    /// Runs a group of `jobs` to its end, as a broker would. `succeeds` gets the worker, the offset and the time so far.
-    /// Returns the dead letters, and the time that it took.
-    fn run(
+    fn seconds(range: Range<u64>) -> Range<Duration> {
+        Duration::from_secs(range.start)..Duration::from_secs(range.end)
+    }
+
+    #[derive(Clone, Copy)]
+    struct Scene {
         workers: usize,
         jobs: u64,
+        job_time: Duration,
         longest_pause: Duration,
-        succeeds: impl Fn(usize, u64, Duration) -> bool,
-    ) -> (Vec<u64>, Duration) {
-        let start = Instant::now();
-        let mut crew = Vec::from_iter((0..workers).map(|_| (start, Breaker::new(longest_pause))));
-        // When each record is due, and its attempts.
-        let mut open: Vec<_> = (0..jobs).map(|offset| (offset, start, 0)).collect();
-        let (mut dead, mut now) = (Vec::new(), start);
-        while !open.is_empty() {
-            let next = crew.iter_mut().enumerate().min_by_key(|(_, it)| it.0);
-            let (worker, (free_at, breaker)) = next.unwrap();
-            now = *free_at;
-            *free_at += JOB_TIME;
-            let Some(at) = open.iter().position(|(_, due, _)| *due <= now) else {
-                continue;
+    }
+
+    const SCENE: Scene = Scene {
+        workers: 1,
+        jobs: 2000,
+        job_time: Duration::from_millis(10),
+        longest_pause: Duration::from_secs(30),
+    };
+
+    struct Member {
+        id: usize,
+        breaker: Breaker,
+        free_at: Instant,
+        retries_at: Option<Instant>,
+    }
+
+    struct Unfinished {
+        offset: u64,
+        due: Instant,
+        failures: u32,
+    }
+
+    #[derive(Debug, Default)]
+    struct Report {
+        dead: Vec<u64>,
+        last_success: Duration,
+        took: Duration,
+    }
+
+    impl Member {
+        /// The index of the record that a broker gives to this member's poll or probe.
+        fn claim(&self, records: &[Unfinished], now: Instant) -> Option<usize> {
+            let mut due = (0..records.len()).filter(|index| records[*index].due <= now);
+            let Some(retries_at) = self.retries_at else {
+                return due.next();
             };
-            let (offset, due, attempts) = &mut open[at];
-            *attempts += 1;
-            if succeeds(worker, *offset, now - start) {
-                breaker.on_success(now);
-                open.remove(at);
-                continue;
-            }
-            let claim = Claim {
-                shard: 0,
-                offset: *offset,
-                attempts: *attempts,
-            };
-            let verdict = breaker.on_failure(now, claim);
-            *free_at += verdict.pause;
-            *due = now + JOB_TIME + verdict.retry_after;
-            if *attempts == ATTEMPTS {
-                dead.push(open.remove(at).0);
-            }
+            let least_failed = due.min_by_key(|index| records[*index].failures);
+            least_failed.filter(|index| records[*index].failures == 0 || now >= retries_at)
         }
-        (dead, now - start)
+    }
+
+    impl Scene {
+        /// Runs the group to its end. `succeeds` gets the worker, the offset and the time so far.
+        fn run(self, succeeds: impl Fn(usize, u64, Duration) -> bool) -> Report {
+            let start = Instant::now();
+            let mut crew = Vec::from_iter((0..self.workers).map(|id| Member {
+                id,
+                breaker: Breaker::new(self.longest_pause),
+                free_at: start,
+                retries_at: None,
+            }));
+            let mut records = Vec::from_iter((0..self.jobs).map(|offset| Unfinished {
+                offset,
+                due: start,
+                failures: 0,
+            }));
+            let mut report = Report::default();
+            while !records.is_empty() {
+                let member = crew.iter_mut().min_by_key(|member| member.free_at).unwrap();
+                let Some(index) = member.claim(&records, member.free_at) else {
+                    member.free_at += SHORTEST_PAUSE;
+                    continue;
+                };
+                let now = member.free_at + self.job_time;
+                member.free_at = now;
+                report.took = now - start;
+                let record = &mut records[index];
+                let job = Job {
+                    record: Record {
+                        shard: 0,
+                        offset: record.offset,
+                        time_us: record.offset,
+                        payload: "job".into(),
+                    },
+                    attempts: record.failures + 1,
+                    claimed_at: now,
+                };
+                if succeeds(member.id, record.offset, report.took) {
+                    member.breaker.on_success(&job);
+                    member.retries_at = None;
+                    report.last_success = report.took;
+                    records.remove(index);
+                    continue;
+                }
+                let verdict = member.breaker.on_failure(now, &job);
+                member.retries_at = Some(now + verdict.retry_pause);
+                if member.breaker.is_open() {
+                    member.free_at += PROBE_PAUSE;
+                }
+                record.due = now + verdict.retry_after;
+                record.failures += 1;
+                if record.failures == ATTEMPTS {
+                    report.dead.push(records.remove(index).offset);
+                }
+            }
+            report.dead.sort_unstable();
+            report
+        }
     }
 
     #[test]
     fn a_minute_in_which_every_job_fails_buries_none() {
-        let outage = Duration::from_secs(1)..Duration::from_secs(61);
-        let succeeds = |_, _, time| !outage.contains(&time);
+        let succeeds = |_, _, time| !seconds(1..61).contains(&time);
         for workers in [1, 8] {
-            let (dead, took) = run(workers, 2000, LONGEST_PAUSE, succeeds);
-            assert!(dead.is_empty(), "{workers} workers: {dead:?}");
-            assert!(took < Duration::from_secs(125), "{took:?}");
+            let report = Scene { workers, ..SCENE }.run(succeeds);
+            assert!(report.dead.is_empty(), "{workers} workers: {report:?}");
+            assert!(report.took < Duration::from_secs(125), "{report:?}");
         }
-        assert!(run(8, 2000, Duration::ZERO, succeeds).0.len() > 1000);
+        let without_breaker = Scene {
+            workers: 8,
+            longest_pause: Duration::ZERO,
+            ..SCENE
+        };
+        assert!(without_breaker.run(succeeds).dead.len() > 1000);
+    }
+
+    #[test]
+    fn an_hour_in_which_every_job_fails_buries_none() {
+        let scene = Scene { jobs: 200, ..SCENE };
+        let report = scene.run(|_, _, time| !seconds(1..3601).contains(&time));
+        assert!(report.dead.is_empty(), "{report:?}");
+    }
+
+    #[test]
+    fn an_outage_that_returns_while_the_backlog_is_retried_buries_none() {
+        let scene = Scene {
+            jobs: 200,
+            job_time: Duration::from_secs(1),
+            ..SCENE
+        };
+        let report = scene.run(|_, _, time| {
+            !seconds(2..300).contains(&time) && !seconds(360..1200).contains(&time)
+        });
+        assert!(report.dead.is_empty(), "{report:?}");
     }
 
     #[test]
     fn a_broken_worker_buries_nothing() {
-        let (dead, _) = run(3, 2000, LONGEST_PAUSE, |worker, _, _| worker > 0);
-        assert!(dead.is_empty(), "{dead:?}");
+        let scene = Scene {
+            workers: 3,
+            ..SCENE
+        };
+        let report = scene.run(|worker, _, _| worker > 0);
+        assert!(report.dead.is_empty(), "{report:?}");
     }
 
     #[test]
     fn scattered_bad_records_become_dead_letters_without_delay() {
-        let (dead, took) = run(2, 100, LONGEST_PAUSE, |_, offset, _| offset % 10 != 3);
-        assert_eq!(dead.len(), 10);
-        assert!(took < Duration::from_secs(8), "{took:?}");
+        let scene = Scene {
+            workers: 2,
+            jobs: 100,
+            ..SCENE
+        };
+        let report = scene.run(|_, offset, _| offset % 10 != 3);
+        assert_eq!(report.dead.len(), 10);
+        assert!(report.took < Duration::from_secs(8), "{report:?}");
     }
 
     #[test]
-    fn a_run_of_bad_records_becomes_dead_letters_too() {
-        let (mut dead, _) = run(1, 30, LONGEST_PAUSE, |_, offset, _| offset < 20);
-        dead.sort_unstable();
-        assert_eq!(dead, Vec::from_iter(20..30));
+    fn a_run_of_bad_records_holds_up_no_good_ones() {
+        const BAD: u64 = 100;
+        for (workers, good, job_ms) in [(1, 1000, 10), (1, 1000, 200), (8, 1000, 10), (1, 1, 200)] {
+            let scene = Scene {
+                workers,
+                jobs: good,
+                job_time: Duration::from_millis(job_ms),
+                ..SCENE
+            };
+            let deadline = scene.run(|_, _, _| true).took + Duration::from_secs(120);
+            let jobs = BAD + good;
+            let report = Scene { jobs, ..scene }.run(|_, offset, _| offset >= BAD);
+            assert_eq!(report.dead, Vec::from_iter(0..BAD));
+            assert!(report.last_success <= deadline, "{report:?}");
+            assert!(report.took <= deadline, "{report:?}");
+        }
+    }
+
+    #[test]
+    fn bad_records_without_a_good_one_after_them_become_dead_letters_too() {
+        let report = Scene { jobs: 30, ..SCENE }.run(|_, offset, _| offset < 20);
+        assert_eq!(report.dead, Vec::from_iter(20..30));
     }
 }

@@ -91,6 +91,8 @@ pub(super) struct Claims {
     failed: BTreeSet<(u32, u64)>,
     /// Nothing is claimed, because the command keeps failing.
     pub is_paused: bool,
+    /// Set while the last job has failed: from when on a record may be claimed that has failed before.
+    pub retries_at: Option<Instant>,
 }
 
 impl Claims {

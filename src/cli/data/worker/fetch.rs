@@ -2,14 +2,18 @@
 //!
 //! Polls that waited in every shard would claim a record in each at once. So a worker of several shards waits in polls
 //! for no records, and learns from `group_describe` how many to ask for.
+//!
+//! After a failed job the worker probes instead: it asks for the record that has failed least often. See
+//! [`breaker`](super::breaker).
 
 use std::time::{Duration, Instant};
 
-use felix_uring_client::{encode, request, Attempt, Connection, Lookup, Outage};
+use felix_uring_client::{encode, request, Attempt, Connection, Fault, Lookup, Outage};
+use felix_uring_protocol::wire::client::later::{self, GroupProbe};
 use felix_uring_protocol::wire::client::messages::{
     GroupDescribe, GroupInfo, GroupPoll, GroupRecord, GroupRecords,
 };
-
+use felix_uring_protocol::wire::client::Message;
 use futures_util::future::join;
 
 use super::claims::Job;
@@ -26,6 +30,15 @@ const MAX_WAITING_SHARDS: u32 = 4096;
 /// also where its waits end at once, as they do at brokers before 0.5.0.
 const PAUSE_PER_SHARD: Duration = Duration::from_millis(2);
 const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
+/// The least time between two probes of a shard that has no untried record.
+const EMPTY_PROBE_PAUSE: Duration = Duration::from_millis(250);
+
+/// What a shard's turn has brought.
+enum Fetched {
+    Polled(Vec<Job>),
+    /// The result of a probe, which does not show whether the shard has other records.
+    Probed(Vec<Job>),
+}
 
 impl Worker<'_> {
     /// Without `--follow`, returns when the group has nothing more for this worker below the shard's present end.
@@ -39,9 +52,8 @@ impl Worker<'_> {
                 return self.shared.fail(fault);
             }
             if self.follows {
-                let pause = SHORTEST_PAUSE.max(PAUSE_PER_SHARD * self.shard_count);
                 join(
-                    tokio::time::sleep(pause),
+                    self.pause(SHORTEST_PAUSE),
                     Box::pin(self.wait_for_work(shard)),
                 )
                 .await;
@@ -53,6 +65,10 @@ impl Worker<'_> {
                 None => return,
             }
         }
+    }
+
+    async fn pause(&self, at_least: Duration) {
+        tokio::time::sleep(at_least.max(PAUSE_PER_SHARD * self.shard_count)).await;
     }
 
     /// Returns when the shard may have work. Whatever goes wrong, the next look finds out.
@@ -105,9 +121,20 @@ impl Worker<'_> {
                 expected = u64::MAX;
             }
             let room = client.aside(outage, self.shared.reserve(expected)).await;
-            let polled = self.poll(broker, shard, room).await;
-            let jobs = polled.inspect_err(|_| self.shared.on_polled(room, Vec::new()))?;
+            let fetched = self.probe_or_poll(broker, shard, room).await;
+            let fetched = fetched.inspect_err(|_| self.shared.on_polled(room, Vec::new()))?;
             outage.end();
+            let jobs = match fetched {
+                Fetched::Polled(jobs) => jobs,
+                Fetched::Probed(jobs) => {
+                    let is_empty = jobs.is_empty();
+                    self.shared.on_polled(room, jobs);
+                    if is_empty {
+                        self.pause(EMPTY_PROBE_PAUSE).await;
+                    }
+                    continue;
+                }
+            };
             has_more = jobs
                 .last()
                 .is_some_and(|job| self.follows || job.record.offset + 1 < end);
@@ -117,6 +144,32 @@ impl Worker<'_> {
             self.shared.on_polled(room, jobs);
         }
         Ok(())
+    }
+
+    async fn probe_or_poll(
+        &self,
+        broker: &Connection,
+        shard: u32,
+        room: usize,
+    ) -> Attempt<Fetched> {
+        if let Some(retries_at) = self.shared.with(|claims| claims.retries_at) {
+            let may_retry = Instant::now() >= retries_at;
+            let jobs = self.probe(broker, shard, may_retry).await?;
+            if !jobs.is_empty() || !may_retry {
+                return Ok(Fetched::Probed(jobs));
+            }
+        }
+        self.poll(broker, shard, room).await.map(Fetched::Polled)
+    }
+
+    async fn probe(&self, broker: &Connection, shard: u32, may_retry: bool) -> Attempt<Vec<Job>> {
+        let probe = GroupProbe::in_place_of(self.poll_request(shard, 1), may_retry);
+        let request = later::wrap(GroupProbe::TYPE, &probe);
+        match self.claim(broker, shard, &request).await {
+            // At a broker before 0.6.0, the worker polls once it may retry.
+            Err(Fault::Unsupported) => Ok(Vec::new()),
+            claimed => claimed,
+        }
     }
 
     fn poll_request(&self, shard: u32, room: usize) -> GroupPoll {
@@ -142,7 +195,16 @@ impl Worker<'_> {
 
     async fn poll(&self, broker: &Connection, shard: u32, room: usize) -> Attempt<Vec<Job>> {
         let poll = self.poll_request(shard, room);
-        let answer: GroupRecords = self.client.in_time(broker.call(encode(&poll)?)).await?;
+        self.claim(broker, shard, &poll).await
+    }
+
+    async fn claim(
+        &self,
+        broker: &Connection,
+        shard: u32,
+        request: &impl Message,
+    ) -> Attempt<Vec<Job>> {
+        let answer: GroupRecords = self.client.in_time(broker.call(encode(request)?)).await?;
         let claimed_at = Instant::now();
         // Trimmed offsets lie below all others, so only the first gap can have any.
         if let Some(record) = answer

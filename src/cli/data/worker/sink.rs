@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-use super::breaker::Breaker;
+use super::breaker::{Breaker, PROBE_PAUSE};
 use super::claims::{Job, Outcome};
 use super::exec::{could_not_start, was_interrupted, Ending, Exec};
 use super::output::{has_lost_reader, is_closed, Output};
@@ -73,16 +73,19 @@ fn run_commands(shared: &Shared, exec: &Exec) {
         let job = shared.next_job();
         let began = Instant::now();
         let was_open = breaker.is_open();
-        let (outcome, pause) = match execute(shared, exec, &job, breaker.has_succeeded()) {
+        let mut retries_at = None;
+        let outcome = match execute(shared, exec, &job, breaker.has_succeeded()) {
             Run::Succeeded => {
-                breaker.on_success(Instant::now());
-                (Outcome::Done, Duration::ZERO)
+                breaker.on_success(&job);
+                Outcome::Done
             }
             Run::Failed => {
-                let verdict = breaker.on_failure(Instant::now(), job.claim());
-                (Outcome::Failed(verdict.retry_after), verdict.pause)
+                let now = Instant::now();
+                let verdict = breaker.on_failure(now, &job);
+                retries_at = Some(now + verdict.retry_pause);
+                Outcome::Failed(verdict.retry_after)
             }
-            Run::Excused => (Outcome::Unused, Duration::ZERO),
+            Run::Excused => Outcome::Unused,
         };
         if breaker.is_open() && !was_open {
             tracing::warn!("the command fails for one record after another, so this worker slows down until a run succeeds");
@@ -93,11 +96,12 @@ fn run_commands(shared: &Shared, exec: &Exec) {
             shared.stop();
         }
         shared.with(|claims| {
-            claims.is_paused = !pause.is_zero();
+            claims.is_paused = breaker.is_open();
+            claims.retries_at = retries_at;
             claims.finish_job(outcome, began.elapsed());
         });
-        if !pause.is_zero() {
-            std::thread::sleep(pause);
+        if breaker.is_open() {
+            std::thread::sleep(PROBE_PAUSE);
             shared.with(|claims| claims.is_paused = false);
         }
     }

@@ -14,16 +14,16 @@ use felix_uring_protocol::limits::{
 use felix_uring_protocol::machines::client_code::invalid;
 use felix_uring_protocol::machines::client_session::Requested;
 use felix_uring_protocol::machines::group::{
-    Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, SeekTo,
+    Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, Probe, SeekTo,
 };
 use felix_uring_protocol::wire::client::later::{
-    CountedGroupPage, GroupDefaultsView, GroupList, GroupRelease,
+    CountedGroupPage, GroupDefaultsView, GroupList, GroupProbe, GroupRelease,
 };
 use felix_uring_protocol::wire::client::messages::{
     CacheOk, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupPosition,
     GroupRecord, GroupRecords, StartAt,
 };
-use felix_uring_protocol::wire::client::{Answer, Blob, Features, Refusal, Request};
+use felix_uring_protocol::wire::client::{Answer, Blob, Features, Message, Refusal, Request};
 
 use super::answers::Parked;
 use super::auth::Identity;
@@ -121,6 +121,21 @@ impl Parsed {
                 parsed!(m, GroupManage, GroupOp::Seek { to, if_new })
             }
             Request::GroupDelete(m) => parsed!(m, GroupManage, GroupOp::Delete),
+            Request::Extension(extension) if extension.name == GroupProbe::TYPE => {
+                let request = GroupProbe::of_extension(extension)
+                    .map_err(|malformed| invalid(malformed.to_string()))?;
+                let probe = if request.may_retry {
+                    Probe::LeastFailed
+                } else {
+                    Probe::Untried
+                };
+                let visibility = Duration::from_millis(request.visibility_ms);
+                parsed!(
+                    request,
+                    GroupConsume,
+                    GroupWork::Probe { probe, visibility }
+                )
+            }
             _ => Err(invalid("not a group request")),
         }
     }
@@ -201,10 +216,12 @@ impl<H: Host> Stream<'_, H> {
             return Ok(());
         }
         let features = self.state.session.offer().features();
-        let room = match m.op {
-            GroupWork::Op(GroupOp::Poll(_)) if self.state.poll.is_none() => Room::unreserved(),
-            GroupWork::Op(GroupOp::Poll(_) | GroupOp::ListDead) => self.reserve(USUAL_ANSWER_BYTES),
-            _ => Room::default(),
+        let room = if m.op.is_poll() && self.state.poll.is_none() {
+            Room::unreserved()
+        } else if m.op.is_poll() || matches!(m.op, GroupWork::Op(GroupOp::ListDead)) {
+            self.reserve(USUAL_ANSWER_BYTES)
+        } else {
+            Room::default()
         };
         self.send_group(Box::new(ClientGroup {
             origin: self.id,

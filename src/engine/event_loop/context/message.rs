@@ -9,7 +9,7 @@ use felix_uring_protocol::catalog::Catalog;
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use felix_uring_protocol::machines::cache::watch::{Held, WatchFilter};
 use felix_uring_protocol::machines::cache::{CacheFailure, CacheLog, CacheReply, CacheRequest};
-use felix_uring_protocol::machines::group::{GroupOp, GroupRefusal, GroupReply};
+use felix_uring_protocol::machines::group::{GroupOp, GroupRefusal, GroupReply, Probe};
 use felix_uring_protocol::machines::outcome::Appended;
 use felix_uring_protocol::machines::replication::{ReplicaLogKey, ReplicateAnswer, ReplicateBody};
 use felix_uring_protocol::machines::stream::{Produced, Sequenced, StateAt};
@@ -115,6 +115,10 @@ pub enum GroupWork {
     },
     /// A poll for no records that waits, until a poll for some might get one.
     Wait(std::time::Duration),
+    Probe {
+        probe: Probe,
+        visibility: std::time::Duration,
+    },
 }
 
 impl From<GroupOp> for GroupWork {
@@ -132,7 +136,7 @@ impl From<GroupOp> for GroupWork {
 
 impl GroupWork {
     pub(crate) fn is_poll(&self) -> bool {
-        matches!(self, Self::Op(GroupOp::Poll(_)))
+        matches!(self, Self::Op(GroupOp::Poll(_)) | Self::Probe { .. })
     }
 }
 

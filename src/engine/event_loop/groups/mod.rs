@@ -180,6 +180,9 @@ impl Groups {
                     group.on_release(now, number, offset, attempts)
                 }
                 GroupWork::Wait(wait) => group.on_wait(now, number, wait),
+                GroupWork::Probe { probe, visibility } => {
+                    group.on_probe(now, number, probe, visibility, request.room)
+                }
             }
         });
     }

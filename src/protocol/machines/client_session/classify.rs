@@ -2,9 +2,9 @@
 //!
 //! Every request type of the client protocol is listed here.
 
-use crate::wire::client::later::Inbound;
+use crate::wire::client::later::{GroupProbe, Inbound};
 use crate::wire::client::{
-    AckRequest, ClientOffer, FrameError, Oversize, ProducerSequence, Request, ToBroker,
+    AckRequest, ClientOffer, FrameError, Message, Oversize, ProducerSequence, Request, ToBroker,
 };
 
 /// The form in which a publish is answered.
@@ -141,6 +141,9 @@ fn classify_request(request: &Request) -> Incoming {
         | Request::GroupDescribe(_)
         | Request::GroupDelete(_) => Incoming::Request(Requested::OneShotAtLeader),
         Request::PublishWidth(_) => Incoming::Width,
+        Request::Extension(extension) if extension.name == GroupProbe::TYPE => {
+            Incoming::Request(Requested::OneShotAtLeader)
+        }
         Request::Extension(extension) => Incoming::Unserved {
             request_type: request.type_name().to_owned(),
             extension: Some(extension.name.clone()),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::entry::KnownEnds;
-use super::machine::{AfterGap, Delivery, DeliveryState, Group};
+use super::machine::{Delivery, DeliveryState, Group};
 use super::progress::stored_claims;
 use super::{GroupRefusal, Member};
 use crate::machines::MonoTime;
@@ -198,13 +198,7 @@ impl Group {
                 self.set_state(offset, state);
             }
         }
-        if let Some(&offset) = self.open.keys().next().filter(|_| self.skipped > 0) {
-            self.after_gap = Some(AfterGap {
-                offset,
-                skipped: std::mem::take(&mut self.skipped),
-                is_told: false,
-            });
-        }
+        self.tell_first_open_of_skips(0);
         self.cursor.committed_claims = claims;
     }
 
@@ -223,8 +217,8 @@ impl Group {
     }
 
     /// Makes the unfinished records up to `last` unsettled: the earlier leader has handed them all out. Returns false if
-    /// the limit of unsettled records is reached first.
-    fn open_through(&mut self, last: u64) -> bool {
+    /// they reach the limit of unsettled records first.
+    pub(super) fn open_through(&mut self, last: u64) -> bool {
         while self.next <= last {
             let offset = self.next;
             if let Some(end) = self.ahead.end_of(offset) {
@@ -240,7 +234,7 @@ impl Group {
                     state: DeliveryState::Ready,
                 };
                 self.open.insert(offset, delivery);
-                self.ready.insert(offset);
+                self.queue_ready(offset);
             }
             self.next += 1;
         }

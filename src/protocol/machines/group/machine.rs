@@ -8,6 +8,7 @@ use super::admin::Deleting;
 use super::claims::Moment;
 use super::polls::{ActivePoll, WaitingPoll};
 use super::progress::{Failures, Progress};
+use super::ready::ReadyQueue;
 use super::settle::{CursorWriter, EntryWrite};
 use super::waits::Wait;
 use super::{
@@ -80,7 +81,7 @@ pub struct Group {
     pub(super) open: BTreeMap<u64, Delivery>,
     /// Dead letters that were put back for redelivery (*redriven*). The position may pass them.
     pub(super) redriven: BTreeMap<u64, Delivery>,
-    pub(super) ready: BTreeSet<u64>,
+    pub(super) ready: ReadyQueue,
     pub(super) due: BTreeSet<(MonoTime, u64)>,
     pub(super) dead: BTreeSet<u64>,
     /// Records at or past `next` that are already finished, such as out-of-order acks restored from the log.
@@ -135,7 +136,7 @@ impl Group {
             after_gap: None,
             open: BTreeMap::new(),
             redriven: BTreeMap::new(),
-            ready: BTreeSet::new(),
+            ready: ReadyQueue::default(),
             due: BTreeSet::new(),
             dead: BTreeSet::new(),
             ahead: progress.finished.clone(),
@@ -195,7 +196,7 @@ impl Group {
         }
         self.lapse(now);
         match op {
-            GroupOp::Poll(poll) => self.on_poll(now, ticket, poll),
+            GroupOp::Poll(poll) => self.on_poll(now, ticket, poll, None),
             GroupOp::Ack { offset } => self.on_ack(ticket, offset),
             GroupOp::Nack {
                 offset,
@@ -378,7 +379,7 @@ impl Group {
         let old = std::mem::replace(&mut delivery.state, state.clone());
         self.unqueue(offset, &old);
         match state {
-            DeliveryState::Ready => drop(self.ready.insert(offset)),
+            DeliveryState::Ready => self.queue_ready(offset),
             DeliveryState::Delayed { until } | DeliveryState::Claimed { until, .. } => {
                 self.due.insert((until, offset));
             }
@@ -402,7 +403,7 @@ impl Group {
 
     fn unqueue(&mut self, offset: u64, state: &DeliveryState) {
         match state {
-            DeliveryState::Ready => drop(self.ready.remove(&offset)),
+            DeliveryState::Ready => self.ready.remove(offset),
             DeliveryState::Delayed { until } | DeliveryState::Claimed { until, .. } => {
                 self.due.remove(&(*until, offset));
                 // Otherwise the next load of the group would bring the claim or delay back from the log.
@@ -435,7 +436,12 @@ impl Group {
             state: DeliveryState::Ready,
         };
         self.redriven.insert(offset, delivery);
-        self.ready.insert(offset);
+        self.queue_ready(offset);
+    }
+
+    pub(super) fn queue_ready(&mut self, offset: u64) {
+        let failures = self.failures.get(&offset).copied().unwrap_or(0);
+        self.ready.insert(offset, failures);
     }
 
     /// Skips the records that retention has trimmed, and moves the position past them.
@@ -470,7 +476,7 @@ impl Group {
     /// Moves the newly skipped offsets (`self.skipped` less its earlier value, `before`) to `after_gap`, so that the
     /// next delivery of the lowest unsettled record reports them. That record follows the gap, and is delivered before
     /// any new record.
-    fn tell_first_open_of_skips(&mut self, before: u64) {
+    pub(super) fn tell_first_open_of_skips(&mut self, before: u64) {
         let first = self.open.keys().next().filter(|_| self.skipped > before);
         let Some(&offset) = first else {
             return;

@@ -28,6 +28,7 @@ pub mod entry;
 mod machine;
 mod polls;
 pub mod progress;
+mod ready;
 mod refusal;
 mod settle;
 #[cfg(test)]
@@ -111,6 +112,17 @@ pub struct Poll {
     pub member: Option<Member>,
     /// Before polling, release the member's claims from other connections for redelivery.
     pub reclaim: bool,
+}
+
+/// Which record a *probe* may claim. A probe is a poll for one record, which does not wait. With it, a member whose jobs
+/// fail finds out whether the records are at fault, and uses up as few of their attempts as it can.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Probe {
+    /// One that has never failed, and that a failure would not make a dead letter.
+    Untried,
+    /// The one that has failed least often.
+    LeastFailed,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,7 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::machine::{AfterGap, Delivery, DeliveryState, Group};
-use super::{Delivered, GroupAction, GroupOp, GroupRefusal, GroupReply, Member, Poll};
+use super::ready::Candidate;
+use super::{Delivered, GroupAction, GroupOp, GroupRefusal, GroupReply, Member, Poll, Probe};
 use crate::limits::USUAL_ANSWER_BYTES;
 use crate::machines::cache::CacheFailure;
 use crate::machines::stream::Label;
@@ -32,6 +33,7 @@ pub(super) struct WaitingPoll {
     member: Option<Member>,
     /// The bytes of memory reserved for the poll's answer.
     room: usize,
+    probe: Option<Probe>,
 }
 
 /// The poll whose records are being read.
@@ -58,6 +60,36 @@ impl Group {
             return self.answer(ticket, Err(GroupRefusal::Log(failure)));
         }
         self.on_request(now, ticket, op);
+        self.limit_answer(ticket, room);
+    }
+
+    /// Handles a probe, whose claim lasts for `visibility` and whose answer is limited to `room` bytes.
+    #[doc(hidden)]
+    pub fn on_probe(
+        &mut self,
+        now: MonoTime,
+        ticket: u64,
+        probe: Probe,
+        visibility: Duration,
+        room: usize,
+    ) {
+        self.last_asked = now;
+        if self.deleting.is_some() {
+            return self.answer(ticket, Err(GroupRefusal::Busy));
+        }
+        self.lapse(now);
+        let poll = Poll {
+            max_records: 1,
+            visibility: Some(visibility),
+            ..Poll::default()
+        };
+        self.on_poll(now, ticket, poll, Some(probe));
+        self.run_polls(now);
+        self.limit_answer(ticket, room);
+    }
+
+    /// Limits the answer of the poll that has just arrived.
+    fn limit_answer(&mut self, ticket: u64, room: usize) {
         let active = self.active.as_mut().map(|it| &mut it.poll);
         let polls = self.polls.back_mut().into_iter().chain(active);
         polls
@@ -82,7 +114,7 @@ impl Group {
         CacheFailure::check_room(all.max(first), room).err()
     }
 
-    pub(super) fn on_poll(&mut self, now: MonoTime, ticket: u64, poll: Poll) {
+    pub(super) fn on_poll(&mut self, now: MonoTime, ticket: u64, poll: Poll, probe: Option<Probe>) {
         self.has_members = true;
         self.leaving_since = None;
         if poll.reclaim {
@@ -106,6 +138,7 @@ impl Group {
                 .min(self.limits.longest_claim),
             member: poll.member,
             room: usize::MAX,
+            probe,
         });
     }
 
@@ -159,17 +192,20 @@ impl Group {
         if self.active.is_some() || self.deleting.is_some() {
             return;
         }
-        match self.next_work() {
-            Some(_) if self.polls.is_empty() => self.wake_members(None),
-            Some(from) => self.start_poll(from),
-            None => self.expire_polls(now),
+        if self.next_work().is_none() {
+            return self.expire_polls(now);
         }
+        while let Some(poll) = self.polls.pop_front() {
+            match self.next_for(poll.probe) {
+                Some(from) => return self.start_poll(poll, from),
+                // Only a probe declines the records that are available.
+                None => self.answer(poll.ticket, Ok(GroupReply::Records(Vec::new()))),
+            }
+        }
+        self.wake_members(None);
     }
 
-    fn start_poll(&mut self, from: u64) {
-        let Some(poll) = self.polls.pop_front() else {
-            return;
-        };
+    fn start_poll(&mut self, poll: WaitingPoll, from: u64) {
         self.active = Some(ActivePoll {
             poll,
             taken: Vec::new(),
@@ -195,11 +231,47 @@ impl Group {
 
     /// The next offset to deliver; redeliveries come before new records.
     fn next_work(&mut self) -> Option<u64> {
-        if let Some(offset) = self.ready.first().filter(|at| **at < self.tail) {
-            return Some(*offset);
-        }
+        let redelivery = self.ready.lowest().filter(|offset| *offset < self.tail);
+        redelivery.or_else(|| self.next_new())
+    }
+
+    /// The first record that has not been delivered since the group was loaded, if the limits allow its delivery.
+    fn next_new(&mut self) -> Option<u64> {
         self.pass_finished();
         (self.next < self.tail && self.unsettled() < self.limits.unsettled).then_some(self.next)
+    }
+
+    /// The next offset to deliver to a probe, or to an ordinary poll.
+    fn next_for(&mut self, probe: Option<Probe>) -> Option<u64> {
+        let Some(probe) = probe else {
+            return self.next_work();
+        };
+        let new = self.next_untried().map(|offset| Candidate {
+            failures: 0,
+            offset,
+        });
+        let redelivery = self.ready.least_failed();
+        let candidates = redelivery.into_iter().chain(new);
+        let best = candidates
+            .filter(|record| record.offset < self.tail)
+            .min()?;
+        let is_allowed = match probe {
+            Probe::Untried => best.failures == 0 && self.limits.attempts > 1,
+            Probe::LeastFailed => true,
+        };
+        is_allowed.then_some(best.offset)
+    }
+
+    /// [`Self::next_new`], past the records that failed before the group was loaded. Those become due for redelivery.
+    fn next_untried(&mut self) -> Option<u64> {
+        loop {
+            let offset = self.next_new()?;
+            if !self.failures.contains_key(&offset) {
+                return Some(offset);
+            }
+            self.open_through(offset);
+            self.tell_first_open_of_skips(0);
+        }
     }
 
     /// Advances `next`, the first offset not yet delivered, past records that were already finished when the group was
@@ -221,13 +293,12 @@ impl Group {
         }
     }
 
-    /// Whether this record may be handed out now.
-    fn may_take(&mut self, offset: u64) -> bool {
-        if self.ready.contains(&offset) {
-            return true;
+    /// Whether this record may be handed out now, to a probe or to an ordinary poll.
+    fn may_take(&mut self, offset: u64, probe: Option<Probe>) -> bool {
+        if probe.is_some() {
+            return self.next_for(probe) == Some(offset);
         }
-        self.pass_finished();
-        offset == self.next && offset < self.tail && self.unsettled() < self.limits.unsettled
+        self.ready.contains(offset) || self.next_new() == Some(offset)
     }
 
     /// See [`ALONE_AFTER_FAILURES`].
@@ -249,7 +320,7 @@ impl Group {
     }
 
     fn read_on(&mut self, from: u64) {
-        let has_next = self.ready.contains(&(from + 1)) || from >= self.next;
+        let has_next = self.ready.contains(from + 1) || from >= self.next;
         let is_run = has_next && !self.goes_alone(from);
         let Some(active) = &mut self.active else {
             return;
@@ -288,7 +359,7 @@ impl Group {
         let mut is_full = false;
         for (offset, payload) in (first_offset..).zip(records) {
             let label = labels.next();
-            if !self.may_take(offset) {
+            if !self.may_take(offset, active.poll.probe) {
                 continue;
             }
             if offset == self.next && label.is_some_and(|it| it.is_copy()) {
@@ -324,7 +395,7 @@ impl Group {
             || active.bytes >= self.limits.poll_bytes
             || active.reads >= self.limits.poll_reads;
         let did_take = active.taken.len() > before;
-        match self.next_work() {
+        match self.next_for(active.poll.probe) {
             // If the read gave the poll no record, do not repeat it at the same offset.
             Some(from) if !is_full && !active.is_cancelled && (did_take || from != active.from) => {
                 self.active = Some(active);
@@ -344,7 +415,7 @@ impl Group {
         let Some(active) = self.active.take() else {
             return;
         };
-        match self.next_work() {
+        match self.next_for(active.poll.probe) {
             Some(from) if active.reads < self.limits.poll_reads => {
                 self.active = Some(active);
                 self.read_on(from);
@@ -407,7 +478,7 @@ impl Group {
 
     fn take(&mut self, offset: u64, payload: Bytes) -> Delivered {
         let mut skipped_before = 0;
-        if offset == self.next && !self.ready.contains(&offset) {
+        if offset == self.next && !self.ready.contains(offset) {
             let delivery = Delivery {
                 attempts: 0,
                 state: DeliveryState::Taken,

@@ -90,6 +90,19 @@ impl Rig {
         Vec::from_iter(facts.map(|it| (it.offset, it.attempts, it.skipped_before)))
     }
 
+    /// Probes, and returns the record's offset and delivery attempts.
+    fn probe(&mut self, probe: Probe) -> Option<(u64, u32)> {
+        self.group
+            .on_probe(self.now, 1, probe, Duration::ZERO, usize::MAX);
+        let Some(GroupReply::Records(records)) = self.run() else {
+            panic!("no records");
+        };
+        assert!(records.len() <= 1);
+        records
+            .first()
+            .map(|record| (record.offset, record.attempts))
+    }
+
     pub(super) fn offsets(&mut self) -> Vec<u64> {
         self.poll(1000).into_iter().map(|it| it.0).collect()
     }
@@ -300,4 +313,43 @@ fn a_full_list_of_dead_letters_refuses_no_redrive() {
         delivered.extend_from_slice(batch);
     }
     assert_eq!(delivered, [0, 1, 2, 3, 6, 7, 8]);
+}
+
+#[test]
+fn a_probe_takes_the_record_that_has_failed_least() {
+    let mut rig = Rig::new(4);
+    rig.poll(3);
+    rig.nack(0, 1, 0);
+    rig.poll(1);
+    rig.nack(0, 2, 0);
+    rig.nack(1, 1, 0);
+    rig.ask(GroupOp::DeadLetter { offset: 2 });
+    rig.ask(GroupOp::Redrive { offset: 2 });
+    assert_eq!(rig.probe(Probe::Untried), Some((2, 1)));
+    assert_eq!(rig.probe(Probe::LeastFailed), Some((3, 1)));
+    assert_eq!(rig.probe(Probe::Untried), None);
+    assert_eq!(rig.probe(Probe::LeastFailed), Some((1, 2)));
+    assert_eq!(rig.probe(Probe::LeastFailed), Some((0, 3)));
+    assert_eq!(rig.probe(Probe::LeastFailed), None);
+}
+
+#[test]
+fn a_probe_passes_the_records_that_failed_before_a_restart() {
+    let mut rig = Rig::new(3);
+    rig.poll(2);
+    rig.nack(0, 1, 0);
+    rig.nack(1, 1, 0);
+    rig.pass(1_000);
+    rig.restart();
+    assert_eq!(rig.probe(Probe::Untried), Some((2, 1)));
+    assert_eq!(rig.probe(Probe::Untried), None);
+    assert_eq!(rig.poll(9), [(0, 2, 0), (1, 2, 0)]);
+}
+
+#[test]
+fn a_probe_for_an_untried_record_risks_no_last_attempt() {
+    let mut rig = Rig::new(1);
+    rig.group.limits.attempts = 1;
+    assert_eq!(rig.probe(Probe::Untried), None);
+    assert_eq!(rig.probe(Probe::LeastFailed), Some((0, 1)));
 }

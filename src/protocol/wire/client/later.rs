@@ -7,8 +7,8 @@ use serde_json::json;
 
 use super::blob::Blob;
 use super::messages::{
-    message, read_object, short, CursorErrorReason, Envelope, Extension, GroupNack, Malformed,
-    Message, Request, RoutingMode, StreamShardsView, Subscribe,
+    message, read_object, short, CursorErrorReason, Envelope, Extension, GroupNack, GroupPoll,
+    Malformed, Message, Request, RoutingMode, StreamShardsView, Subscribe,
 };
 use super::{cache_get, Flags, Frame, FrameError, ToBroker};
 
@@ -193,6 +193,43 @@ impl GroupRelease {
             attempts: nack.attempts,
             request_id: nack.request_id,
         }
+    }
+}
+
+message! {
+    /// The body of the extension of this name: claims the available record that has failed least often, without waiting.
+    /// Unless `may_retry` is set, that must be one which has never failed, and has more than one attempt. The answer is
+    /// that of a poll.
+    #[non_exhaustive]
+    scoped "felix-uring.group_probe" GroupProbe {
+        stream: String,
+        shard: u32,
+        group: String,
+        may_retry~: bool,
+        visibility_ms~: u64,
+        request_id: u64,
+    }
+}
+
+impl GroupProbe {
+    /// Probes the group that `poll` names.
+    pub fn in_place_of(poll: GroupPoll, may_retry: bool) -> Self {
+        Self {
+            tenant_id: poll.tenant_id,
+            namespace: poll.namespace,
+            stream: poll.stream,
+            shard: poll.shard,
+            group: poll.group,
+            may_retry,
+            visibility_ms: poll.visibility_ms,
+            request_id: poll.request_id,
+        }
+    }
+
+    /// Reads the body of the extension, which [`Inbound::decode`] leaves wrapped because [`LaterRequest`] cannot grow.
+    #[doc(hidden)]
+    pub fn of_extension(extension: Extension) -> Result<Self, Malformed> {
+        read_body(extension)
     }
 }
 
