@@ -42,26 +42,47 @@ struct Run {
 /// The runs of one log, ascending by offset.
 #[derive(Debug, Default)]
 struct LogRuns {
-    runs: VecDeque<Run>,
-    /// One past the last record in `runs`.
+    older: VecDeque<Run>,
+    /// Apart, so that adding an extent reads no memory beside this table.
+    newest: Option<Run>,
+    /// One past the last record in the runs.
     end: u64,
 }
 
 impl LogRuns {
+    /// The runs from the one with this index on.
+    fn runs_from(&self, first: usize) -> impl Iterator<Item = &Run> + Clone {
+        let older = self.older.range(first.min(self.older.len())..);
+        older.chain(
+            self.newest
+                .iter()
+                .filter(move |_| first <= self.older.len()),
+        )
+    }
+
+    /// How many runs begin at `offset` or before it.
+    fn begun_by(&self, offset: u64) -> usize {
+        let has_begun = |run: &Run| run.first_offset <= offset;
+        self.older.partition_point(has_begun)
+            + usize::from(self.newest.as_ref().is_some_and(has_begun))
+    }
+
+    /// Forgets so many runs, or all.
     fn forget_oldest(&mut self, runs: usize) {
-        self.runs.drain(..runs);
-        if self.runs.capacity() > 2 * self.runs.len() {
-            self.runs.shrink_to_fit();
+        if runs > self.older.len() {
+            self.newest = None;
+        }
+        self.older.drain(..runs.min(self.older.len()));
+        if self.older.capacity() > 2 * self.older.len() {
+            self.older.shrink_to_fit();
         }
     }
 
     /// The extents from the one that holds `from` to the end of its segment, or up to a long one. The index has an entry
     /// for each of those, and a read may not have room for several.
     fn extents_from(&self, core: u16, from: u64) -> impl Iterator<Item = LocatedExtent> + '_ {
-        let begun = self.runs.partition_point(|run| run.first_offset <= from);
-        let first = begun.checked_sub(1).unwrap_or(self.runs.len());
-        let segment = self.runs.get(first).map(|run| run.segment);
-        let runs = self.runs.range(first..);
+        let runs = self.runs_from(self.begun_by(from).checked_sub(1).unwrap_or(usize::MAX));
+        let segment = runs.clone().next().map(|run| run.segment);
         runs.take_while(move |run| Some(run.segment) == segment)
             .flat_map(move |run| run.located(core))
             .skip_while(move |extent| extent.end_offset <= from)
@@ -112,9 +133,9 @@ impl Locations {
         let log = &mut self.by_log[extent.log.index()];
         let end = extent.first_offset + u64::from(records);
         if std::mem::replace(&mut log.end, end) != extent.first_offset {
-            log.forget_oldest(log.runs.len());
+            log.forget_oldest(usize::MAX);
         }
-        match log.runs.back_mut() {
+        match &mut log.newest {
             Some(run) if run.segment == extent.place.segment && run.extents.len() < RUN_EXTENTS => {
                 run.extents.push(location);
             }
@@ -132,7 +153,7 @@ impl Locations {
         let Some(log) = self.by_log.get_mut(log.index()) else {
             return;
         };
-        let begun = log.runs.partition_point(|run| run.first_offset <= base);
+        let begun = log.begun_by(base);
         let is_last_needed = base < log.end;
         log.forget_oldest(begun.saturating_sub(is_last_needed.into()));
     }
@@ -144,17 +165,20 @@ impl Locations {
         }
         let mut extents = Vec::with_capacity(RUN_EXTENTS);
         extents.push(first);
-        let runs = &mut self.by_log[extent.log.index()].runs;
-        if runs.is_empty() {
-            // A queue would start with room for four, which is too much for a core with many quiet logs.
-            runs.reserve_exact(1);
-        }
-        runs.push_back(Run {
+        let log = &mut self.by_log[extent.log.index()];
+        let previous = log.newest.replace(Run {
             serial: self.first_serial + self.oldest_first.len() as u64,
             segment: extent.place.segment,
             first_offset: extent.first_offset,
             extents,
         });
+        if let Some(previous) = previous {
+            if log.older.is_empty() {
+                // A queue would start with room for four, which is too much for a core with many quiet logs.
+                log.older.reserve_exact(1);
+            }
+            log.older.push_back(previous);
+        }
         self.oldest_first.push_back(extent.log);
     }
 
@@ -163,7 +187,7 @@ impl Locations {
             return;
         };
         let log = &mut self.by_log[log.index()];
-        if log.runs.front().map(|run| run.serial) == Some(self.first_serial) {
+        if log.runs_from(0).next().map(|run| run.serial) == Some(self.first_serial) {
             log.forget_oldest(1);
         }
         self.first_serial += 1;
@@ -262,13 +286,13 @@ mod tests {
             }
             add(&mut all, busy, offset, offset + 1);
         }
-        let held: usize = all.by_log.iter().map(|log| log.runs.len()).sum();
+        let held: usize = all.by_log.iter().map(|log| log.runs_from(0).count()).sum();
         assert_eq!(held, RUNS_MAX);
         assert!(!is_located(&all, idle, 0) && !is_located(&all, busy, 10));
         assert!(is_located(&all, cut, 0) && is_located(&all, busy, 11));
 
         all.on_base(busy, runs - 1);
-        assert_eq!(all.by_log[busy.index()].runs.capacity(), 1);
+        assert_eq!(all.by_log[busy.index()].older.capacity(), 0);
         assert!(is_located(&all, busy, runs - 1));
     }
 }
