@@ -110,6 +110,7 @@ impl Fields {
         Ok(())
     }
 
+    #[inline]
     pub(super) fn u8(&mut self, field: &'static str) -> Result<u8, BodyError> {
         self.array(field).map(u8::from_be_bytes)
     }
@@ -144,6 +145,24 @@ impl FieldSource for Fields {
     #[inline(always)]
     fn u32(&mut self, field: &'static str) -> Result<u32, BodyError> {
         self.array(field).map(u32::from_be_bytes)
+    }
+
+    #[inline(always)]
+    fn varint<T: TryFrom<u64>>(&mut self, field: &'static str) -> Result<T, BodyError> {
+        let mut value = 0;
+        for shift in (0..u64::BITS).step_by(7) {
+            let byte = self.u8(field)?;
+            let bits = u64::from(byte & 0x7F);
+            // A last byte of 0 would be a second encoding of the same number.
+            if bits << shift >> shift != bits || (byte == 0 && shift > 0) {
+                break;
+            }
+            value |= bits << shift;
+            if byte < 0x80 {
+                return T::try_from(value).map_err(|_| BodyError::BadValue { field });
+            }
+        }
+        Err(BodyError::BadValue { field })
     }
 
     fn flag(&mut self, field: &'static str) -> Result<bool, BodyError> {

@@ -287,7 +287,17 @@ fn credential_bytes(credential: Option<&Credential>) -> usize {
 }
 
 /// The body bound, checked before, keeps every length within its prefix.
-pub(super) fn put_prefixed(bytes: &[u8], out: &mut BytesMut) {
+pub(super) fn put_prefixed(bytes: &[u8], out: &mut impl BufMut) {
     out.put_u32(bytes.len() as u32);
     out.put_slice(bytes);
+}
+
+/// Unsigned LEB128: seven bits a byte, the lowest first, with the top bit set in all bytes but the last.
+#[inline]
+pub(super) fn put_varint(mut value: u64, out: &mut Vec<u8>) {
+    while value >= 0x80 {
+        out.push(value as u8 | 0x80);
+        value >>= 7;
+    }
+    out.push(value as u8);
 }

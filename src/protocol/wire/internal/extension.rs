@@ -478,7 +478,9 @@ impl Extension {
                 ExtensionKind::MultiRecordsOk
             }
             Self::Run(run) => {
-                run.put(head);
+                let mut body = Vec::new();
+                run.put(&mut body);
+                head.put_slice(&body);
                 ExtensionKind::Run
             }
             Self::RunProbe(correlation) => {

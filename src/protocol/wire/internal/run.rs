@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codes::ErrorCode;
 use super::decode::Fields;
-use super::encode::{header_of_code, put_prefixed};
+use super::encode::{header_of_code, put_prefixed, put_varint};
 use super::error::{BodyError, EncodeError};
 use super::handles::CredentialHandles;
 use super::header::HEADER_BYTES;
@@ -23,8 +23,8 @@ use crate::ids::{CorrelationId, Generation, Offset, ShardId};
 pub const MAX_RUN_ENTRIES: usize = 1 << u8::BITS;
 /// The correlation id, the length of the tenant, the handle, and the flag for the credential.
 const FIXED_HEAD_BYTES: usize = 17;
-/// An entry's id, shard and generation.
-const ENTRY_HEAD_BYTES: usize = 13;
+/// An entry's id, shard and generation, unless those numbers are unusually large.
+const ENTRY_HEAD_BYTES: usize = 8;
 /// An entry's id, the code of its outcome, and its offset.
 const STORED_ANSWER_BYTES: usize = 10;
 
@@ -99,8 +99,8 @@ impl RunEntry {
     pub(super) fn read<S: FieldSource>(from: &mut S) -> Result<Self, S::Error> {
         Ok(Self {
             id: read_id(from)?,
-            shard: from.u32("shard")?,
-            generation: Generation(from.u64("generation")?),
+            shard: from.varint("shard")?,
+            generation: Generation(from.varint("generation")?),
             payloads: from.payloads()?,
         })
     }
@@ -165,7 +165,7 @@ impl Run {
     }
 
     /// Writes what follows the frame's header.
-    pub(super) fn put(&self, out: &mut BytesMut) {
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
         let credential = self.credential.as_ref();
         put_head(
             self.correlation,
@@ -186,7 +186,7 @@ fn put_head(
     tenant: &str,
     handle: u32,
     credential: Option<&Credential>,
-    out: &mut BytesMut,
+    out: &mut Vec<u8>,
 ) {
     out.put_u64(correlation.0);
     put_prefixed(tenant.as_bytes(), out);
@@ -197,16 +197,15 @@ fn put_head(
     }
 }
 
-fn put_section(names: [&str; 2], entries: &[RunEntry], out: &mut BytesMut) {
+fn put_section(names: [&str; 2], entries: &[RunEntry], out: &mut Vec<u8>) {
     for name in names {
         put_prefixed(name.as_bytes(), out);
     }
     out.put_u32(entries.len() as u32);
     for entry in entries {
-        let mut head = [entry.id; ENTRY_HEAD_BYTES];
-        head[1..5].copy_from_slice(&entry.shard.to_be_bytes());
-        head[5..].copy_from_slice(&entry.generation.0.to_be_bytes());
-        out.extend_from_slice(&head);
+        out.push(entry.id);
+        put_varint(entry.shard.into(), out);
+        put_varint(entry.generation.0, out);
         out.extend_from_slice(entry.payloads.as_wire());
     }
 }
@@ -224,7 +223,7 @@ impl OutgoingSection {
         [self.stream.namespace.as_str(), self.stream.name.as_str()]
     }
 
-    /// Its size in a frame.
+    /// About its size in a frame.
     pub fn wire_bytes(&self) -> usize {
         let names: usize = self
             .names()
@@ -250,20 +249,22 @@ pub fn run_frame(
 ) -> Result<Bytes, EncodeError> {
     let handle = handles.handle_of(credential);
     let unsent = Some(credential).filter(|_| handle.is_new);
-    let body_bytes = FIXED_HEAD_BYTES
+    let likely_bytes = FIXED_HEAD_BYTES
         + tenant.len()
         + unsent.map_or(0, |credential| credential.as_wire().len())
         + sections
             .iter()
             .map(OutgoingSection::wire_bytes)
             .sum::<usize>();
-    let mut frame = BytesMut::with_capacity(HEADER_BYTES + body_bytes);
-    frame.put_slice(&header_of_code(ExtensionKind::Run.code(), body_bytes)?);
+    let mut frame = Vec::with_capacity(HEADER_BYTES + likely_bytes);
+    frame.put_bytes(0, HEADER_BYTES);
     put_head(correlation, tenant, handle.index, unsent, &mut frame);
     for section in sections {
         put_section(section.names(), &section.entries, &mut frame);
     }
-    Ok(frame.freeze())
+    let header = header_of_code(ExtensionKind::Run.code(), frame.len() - HEADER_BYTES)?;
+    frame[..HEADER_BYTES].copy_from_slice(&header);
+    Ok(frame.into())
 }
 
 impl EntryAnswer {

@@ -9,7 +9,7 @@ const ID: CorrelationId = CorrelationId(9);
 fn entry(id: u8, records: &[&str]) -> RunEntry {
     RunEntry {
         id,
-        shard: 3,
+        shard: 300,
         generation: Generation(7),
         payloads: Payloads::from_slices(records).unwrap(),
     }
@@ -67,7 +67,7 @@ fn a_run_and_its_answer_have_the_documented_layout() {
     let body = |message| hex::to_hex(&frame_of(&message)[HEADER_BYTES..]);
     let run = "0000000000000009 00000001 74 00000000 01 00000001 6b \
                00000001 6e 00000001 73 00000001 \
-               02 00000003 0000000000000007 00000001 00000001 61";
+               02 ac02 07 00000001 00000001 61";
     assert_eq!(
         body(Extension::Run(run_of([vec![entry(2, &["a"])]]))),
         run.replace(' ', "")
@@ -117,6 +117,30 @@ fn a_run_whose_entries_could_not_be_told_apart_or_answered_does_not_decode() {
         let decoded = decode(ExtensionKind::Run, &frame);
         assert_eq!(decoded, Err(BodyError::BadValue { field }));
     }
+}
+
+#[test]
+fn each_number_of_an_entry_has_one_encoding() {
+    let read = |text| {
+        Fields::new(hex::from_hex(text).unwrap().into())
+            .varint::<u64>("n")
+            .ok()
+    };
+    for value in [0, 127, 128, 16_384, u64::from(u32::MAX), u64::MAX] {
+        let mut bytes = Vec::new();
+        put_varint(value, &mut bytes);
+        assert_eq!(Fields::new(bytes.into()).varint("n"), Ok(value));
+    }
+    for text in [
+        "8000",
+        "80",
+        "ffffffffffffffffff02",
+        "ffffffffffffffffff8101",
+    ] {
+        assert_eq!(read(text), None, "{text}");
+    }
+    let shard = Fields::new(vec![0x80, 0x80, 0x80, 0x80, 0x10].into()).varint::<u32>("shard");
+    assert_eq!(shard, Err(BodyError::BadValue { field: "shard" }));
 }
 
 #[test]

@@ -15,6 +15,8 @@ pub(super) trait FieldSource {
 
     fn u64(&mut self, field: &'static str) -> Result<u64, Self::Error>;
     fn u32(&mut self, field: &'static str) -> Result<u32, Self::Error>;
+    /// A number that a body holds in as few bytes as it needs; see [`put_varint`](super::encode::put_varint).
+    fn varint<T: TryFrom<u64>>(&mut self, field: &'static str) -> Result<T, Self::Error>;
     fn flag(&mut self, field: &'static str) -> Result<bool, Self::Error>;
     fn text(&mut self, field: &'static str) -> Result<Text, Self::Error>;
     fn bytes(&mut self, field: &'static str) -> Result<Bytes, Self::Error>;

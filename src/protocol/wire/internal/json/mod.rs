@@ -270,6 +270,10 @@ impl FieldSource for Object<'_> {
         self.number(field)
     }
 
+    fn varint<T: TryFrom<u64>>(&mut self, field: &'static str) -> Result<T, LineError> {
+        self.number(field)
+    }
+
     fn flag(&mut self, field: &'static str) -> Result<bool, LineError> {
         let flag = self.field(field)?.as_bool();
         flag.ok_or(wrong(field, "true or false"))
