@@ -45,11 +45,13 @@ fn the_short_way_changes_nothing_where_writes_wait() {
     for name in [
         "runs_meet_hand_overs",
         "runs_meet_a_sole_holder_that_was_just_promoted",
-        "runs_wait_for_their_window",
+        "runs_wait_for_the_window_of_their_leader",
         "a_run_meets_a_new_generation",
         "a_run_meets_followers_without_room",
         "a_run_waits_too_long_for_its_turn",
         "quorum_waits_for_a_second_replica",
+        "runs_meet_leases_of_every_age",
+        "runs_wait_for_the_followers_of_a_stopping_leader",
     ] {
         assert_alike(name, || run_scenario(name, 0, false).expect("it is listed"));
     }

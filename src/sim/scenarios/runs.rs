@@ -29,11 +29,14 @@ scenarios! {
     runs_count_against_the_requests_in_flight: Streams::limited(|tenancy| tenancy.has_wide_limits = false),
     runs_count_against_the_requests_of_the_owner: Streams::limited(|tenancy| tenancy.peer_inbound_in_flight = Some(1)),
     runs_wait_for_their_window: Streams::limited(|tenancy| tenancy.has_narrow_windows = true),
+    runs_wait_for_the_window_of_their_leader: Streams { at_quorum: 0, setup: Setup::etcd(4), ..Streams::limited(|tenancy| tenancy.has_narrow_windows = true) },
     no_run_goes_to_a_silent_owner: Streams::on_etcd(),
     a_run_waits_too_long_for_its_turn: Streams { cache_tenant: 1, ..Streams::limited(|tenancy| tenancy.holds_writes = true) },
     a_run_meets_a_new_generation: Streams { cache_tenant: 1, ..Streams::on_etcd() },
     a_run_meets_followers_without_room: Streams::on_etcd(),
     runs_meet_a_sole_holder_that_was_just_promoted: Streams { at_quorum: 0, ..Streams::on_etcd() },
+    runs_meet_leases_of_every_age: Streams { at_quorum: 0, ..Streams::on_etcd() },
+    runs_wait_for_the_followers_of_a_stopping_leader: Streams { at_quorum: 0, ..Streams::on_etcd() },
     runs_meet_hand_overs: Streams::on_etcd(),
 }
 
@@ -460,6 +463,26 @@ fn runs_wait_for_their_window(world: &mut World) {
     );
 }
 
+/// The leases age meanwhile. A write that waits behind others renews none.
+fn runs_wait_for_the_window_of_their_leader(world: &mut World) {
+    const READS: usize = 20;
+    warm_up(world);
+    let ends = ends_of(world, |world| {
+        hang_owner(world);
+        for _ in 0..READS {
+            send_read(world, OWNER);
+            world.pass(80);
+        }
+        world.thaw(OWNER);
+        world.pass(2_000);
+    });
+    assert_eq!(ends, Ends::stored(READS * READ));
+    assert!(
+        world.counted("deferred_writes") > 0,
+        "I40: runs pass a full window"
+    );
+}
+
 /// With `peer-inbound-in-flight` at 1, a slow owner takes 16 requests and refuses further ones.
 fn runs_count_against_the_requests_of_the_owner(world: &mut World) {
     send_reads_to_hung_owner(world, 20);
@@ -568,9 +591,41 @@ fn runs_meet_a_sole_holder_that_was_just_promoted(world: &mut World) {
     assert_eq!(world.publish(successor, 1), 1);
 }
 
+fn runs_meet_leases_of_every_age(world: &mut World) {
+    warm_up(world);
+    for pause_ms in (100..2_000).step_by(150) {
+        assert_eq!(read_for(world, pause_ms), Ends::stored(READ));
+    }
+}
+
+fn is_drained(world: &World) -> bool {
+    (0..STREAMS).all(|shard| world.leader(shard) != OWNER)
+}
+
+/// The followers are so far away that they never catch up while writes go on.
+fn runs_wait_for_the_followers_of_a_stopping_leader(world: &mut World) {
+    let write_for = |world: &mut World, ms: u64| {
+        for _ in 0..ms / 50 {
+            send_read(world, OWNER);
+            world.pass(50);
+        }
+    };
+    warm_up(world);
+    world
+        .env
+        .edit_links_of(OWNER, |link| link.delay_us = 300_000);
+    write_for(world, 3_000);
+    assert!(ends_of(world, |world| write_for(world, 500)).stored > 0);
+    world.env.begin_hand_over(OWNER);
+    write_for(world, 300);
+    let ends = ends_of(world, |world| write_for(world, 200));
+    assert_eq!(ends, Ends::NONE, "I93: a stopping leader acknowledges");
+    world.env.edit_links_of(OWNER, |link| link.delay_us = 0);
+    world.until(is_drained);
+}
+
 fn runs_meet_hand_overs(world: &mut World) {
     warm_up(world);
-    let is_drained = |world: &World| (0..STREAMS).all(|shard| world.leader(shard) != OWNER);
     world.env.set_intent(OWNER, Intent::Draining);
     let mut reads = 0;
     let ends = ends_of(world, |world| {
