@@ -122,7 +122,7 @@ fn a_damaged_answer_among_requests_is_dropped() {
     let dropped = ExtensionKind::ALL.iter().filter(is_dropped);
     assert_eq!(
         Vec::from_iter(dropped.map(|it| it.code())),
-        [35, 0x4602, 0x4605, 0x4613, 0x4621, 0x4623]
+        [35, 0x4602, 0x4605, 0x4613, 0x4616, 0x4621, 0x4623]
     );
 }
 
