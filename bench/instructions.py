@@ -20,14 +20,14 @@ from pathlib import Path
 
 # Instructions a record on x86-64: about a tenth above the count, which leaves room for another compiler.
 BUDGETS = {
-    "file": 23_000,
-    "etcd": 24_000,
-    "file-4-cores": 24_500,
-    "etcd-4-cores": 25_000,
-    "one-record": 125_000,
-    "subscribers": 31_000,
-    "single": 10_600,
-    "single-read": 14_800,
+    "file": 19_800,
+    "etcd": 15_500,
+    "file-4-cores": 21_000,
+    "etcd-4-cores": 16_500,
+    "one-record": 102_000,
+    "subscribers": 21_600,
+    "single": 7_400,
+    "single-read": 11_600,
     "group": 85_000,
     "group-backlog": 85_000,
 }
