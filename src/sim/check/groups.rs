@@ -338,6 +338,8 @@ impl Judge {
         let letters = log_of(journal, at.shard, SimLog::GroupDeadLetters);
         let letters = letters.map_or_else(Letters::new, |image| letters_in(image, at.group));
         let group = self.groups.groups.entry(at).or_default();
+        // A leader may have crashed while it stored a position behind records that only it had trimmed.
+        group.trimmed = group.trimmed.max(base.min(passed.end));
         let base = base.max(group.trimmed);
         let lost = (passed.start.max(base)..passed.end).find(|offset| {
             let record = stream.and_then(|image| image.record(*offset)).cloned();
