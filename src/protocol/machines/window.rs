@@ -9,6 +9,8 @@ use super::MonoTime;
 
 /// The goal of a path with a long latency of its own is raised up to this.
 const MAX_RAISED_GOAL: Duration = Duration::from_secs(2);
+/// A path that misses the goal for this long with the smallest window has become slower itself.
+const RELEARN_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub struct Window {
@@ -16,8 +18,10 @@ pub struct Window {
     first_bytes: usize,
     min_bytes: usize,
     goal: Duration,
-    /// The shortest time in which any work has succeeded.
+    /// The shortest time in which any work has succeeded, since the path last became slower.
     latency: Option<Duration>,
+    /// Since when all work has missed the goal although the window is at its smallest.
+    late_since: Option<MonoTime>,
     /// The running total of the work that has succeeded.
     delivered_bytes: u64,
     capacity: Option<usize>,
@@ -46,6 +50,7 @@ impl Window {
             min_bytes: min_bytes.clamp(1, first_bytes),
             goal,
             latency: None,
+            late_since: None,
             delivered_bytes: 0,
             capacity: None,
         }
@@ -84,8 +89,8 @@ impl Window {
         self.delivered_bytes += done_bytes as u64;
         let delivered = self.delivered_bytes - start.delivered_bytes;
         let took = now.since(start.at).max(Duration::from_micros(1));
-        if done_bytes > 0 && self.latency.is_none_or(|latency| took < latency) {
-            self.latency = Some(took);
+        if done_bytes > 0 {
+            self.learn_latency(took, now);
         }
         let goal = self.goal();
         let bytes_in_goal = (delivered as f64 * goal.div_duration_f64(took)) as usize;
@@ -97,6 +102,17 @@ impl Window {
             // A throttled device takes a short burst at a rate that it cannot keep up.
             let tried_bytes = in_flight_bytes.max(delivered as usize);
             self.bytes = self.bytes.max(bytes_in_goal.min(2 * tried_bytes));
+        }
+    }
+
+    fn learn_latency(&mut self, took: Duration, now: MonoTime) {
+        let is_late = self.bytes == self.min_bytes && took > self.goal();
+        self.late_since = is_late.then(|| self.late_since.unwrap_or(now));
+        let is_slower = self
+            .late_since
+            .is_some_and(|since| now >= since + RELEARN_AFTER);
+        if is_slower || self.latency.is_none_or(|latency| took < latency) {
+            self.latency = Some(took);
         }
     }
 
@@ -126,6 +142,18 @@ mod tests {
             MonoTime::from_micros(1_500_000),
         );
         assert_eq!(window.bytes(), FIRST_BYTES);
+    }
+
+    #[test]
+    fn a_window_grows_again_on_a_path_that_has_become_longer() {
+        let mut window = Window::new(FIRST_BYTES, 1_000, Duration::from_millis(5));
+        let mut now = MonoTime::ZERO;
+        for took_ms in [1].into_iter().chain([40; 300]) {
+            let (start, bytes) = (window.start(now), window.bytes().min(FIRST_BYTES));
+            now = now + Duration::from_millis(took_ms);
+            window.on_end(start, bytes, bytes, now);
+        }
+        assert!(window.bytes() >= FIRST_BYTES, "{window:?}");
     }
 
     #[test]
