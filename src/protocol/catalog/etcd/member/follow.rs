@@ -148,7 +148,7 @@ impl Member {
     pub(super) fn on_interrupted(&mut self, error: StoreError) {
         if error == StoreError::Compacted {
             self.following.must_load = true;
-        } else if self.following.behind_since.is_none() {
+        } else if !matches!(self.trouble, Some((Trouble::WentBack, _))) {
             self.report(Trouble::Store(error));
         }
         self.check_again();
@@ -277,6 +277,12 @@ impl Member {
                 from: self.view.revision + 1,
             });
             self.recovered();
+        } else if matches!(
+            self.trouble,
+            Some((Trouble::Store(StoreError::Invalid(_)), _))
+        ) {
+            // The request that etcd refused may be needed no more. If it is, it is sent and reported again.
+            self.recovered();
         }
     }
 
@@ -345,8 +351,9 @@ mod tests {
     use crate::catalog::etcd::view::Snapshot;
     use crate::ids::NodeId;
 
-    /// Whether a broker that has seen revision 9 trusts etcd again after etcd has reported revision 5 for `stale_ms`.
-    fn follows_after(stale_ms: u64) -> bool {
+    /// Runs a broker that has seen revision 9 for 70 s. `answer` gives the revision that etcd reports to a read, by the
+    /// time in ms. The first request for a lease is refused as invalid.
+    fn run(answer: impl Fn(u64) -> Result<Revision, StoreError>) -> Member {
         let entries = vec![Entry {
             key: Key::Cluster.to_string(),
             value: Some(encode(&Cluster::new(Id(1), None, ClusterState::Running))),
@@ -367,7 +374,8 @@ mod tests {
             entries: entries.clone(),
         };
         let mut member = Member::new(config, Some(&remembered), MonoTime::ZERO);
-        for ms in (0..20_000).step_by(100) {
+        let mut refusal = Some(StoreError::Invalid("too large".into()));
+        for ms in (0..70_000).step_by(100) {
             let now = MonoTime::from_micros(ms * 1000);
             while let Some(output) = member.poll(now) {
                 if let Output::Request(Task::Read, _) = output {
@@ -375,11 +383,22 @@ mod tests {
                         entries: entries.clone(),
                         has_more: false,
                     };
-                    let revision = if ms < stale_ms { 5 } else { 9 };
-                    member.handle_response(Task::Read, Ok(Response { revision, body }), now);
+                    let response = answer(ms).map(|revision| Response { revision, body });
+                    member.handle_response(Task::Read, response, now);
+                } else if let Output::Request(Task::Lease, _) = output {
+                    if let Some(refusal) = refusal.take() {
+                        member.handle_response(Task::Lease, Err(refusal), now);
+                        assert!(member.trouble().is_some());
+                    }
                 }
             }
         }
+        member
+    }
+
+    /// Whether a broker trusts etcd again after etcd has reported an earlier revision for `stale_ms`.
+    fn follows_after(stale_ms: u64) -> bool {
+        let member = run(|ms| Ok(if ms < stale_ms { 5 } else { 9 }));
         assert_eq!(member.trouble().is_none(), member.is_current());
         member.is_current()
     }
@@ -388,5 +407,17 @@ mod tests {
     fn stale_reads_pass_but_a_store_that_stays_behind_is_left_for_good() {
         assert!(follows_after(1) && follows_after(3_000));
         assert!(!follows_after(8_000));
+    }
+
+    #[test]
+    fn a_refused_request_is_no_trouble_for_ever() {
+        assert_eq!(run(|_| Ok(9)).trouble(), None);
+    }
+
+    #[test]
+    fn an_outage_after_a_stale_read_is_reported() {
+        let outage = || StoreError::Unavailable("no route".into());
+        let member = run(|ms| if ms == 0 { Ok(5) } else { Err(outage()) });
+        assert_eq!(member.trouble().unwrap().0, Trouble::Store(outage()));
     }
 }
