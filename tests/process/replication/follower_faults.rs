@@ -6,6 +6,7 @@ use felix_uring::wire::internal::{encode, ErrorCode, Message, ReplicaLog};
 
 use super::scripted_leader::{ask, outcome, records, Site};
 use crate::support::dialler::PeerStream;
+use crate::support::eventually;
 
 const LOG: ReplicaLog = ReplicaLog::Stream;
 
@@ -122,4 +123,22 @@ async fn batches_find_the_core_that_owns_the_shard() {
         "one copy"
     );
     assert_eq!(site.brokers.metric(0, "felix_follower_logs"), 1.0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cache_that_cannot_be_replayed_is_no_failure_once_it_has_moved_away() {
+    let site = Site::start();
+    let (_peer, mut stream) = site.leader(1).await;
+    let batch = records(ReplicaLog::Cache, 7, 0, &["no record of a cache"]);
+    assert_eq!(ask(&mut stream, &batch).await, Ok(1));
+    let is_listed = || {
+        site.brokers.status(0)["failures"]
+            .to_string()
+            .contains("record 0")
+    };
+    site.write_catalog_with(8, "node-1", &["node-1"]);
+    eventually("the failure", is_listed);
+    site.assign(9, "node-2");
+    site.write_catalog_with(10, "node-2", &["node-2", "node-3"]);
+    eventually("the end of the failure", || !is_listed());
 }

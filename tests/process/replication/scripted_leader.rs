@@ -24,11 +24,11 @@ pub const GENERATION: u64 = 7;
 /// The catalog file's TOML tables that declare and assign the stream and the cache that the vectors name.
 pub fn vector_tables(generation: u64, leader: &str, replicas: &[&str]) -> String {
     let replicas: Vec<String> = replicas.iter().map(|node| format!("{node:?}")).collect();
-    let (count, replicas) = (replicas.len(), replicas.join(", "));
+    let replicas = replicas.join(", ");
     let names = "tenant = \"acme\"\nnamespace = \"billing\"\nname = \"orders\"\n";
     let mut text = String::new();
     for kind in ["stream", "cache"] {
-        text += &format!("\n[[{kind}]]\n{names}shards = 4\nreplicas = {count}\n");
+        text += &format!("\n[[{kind}]]\n{names}shards = 4\nreplicas = 3\n");
         text += &format!(
             "\n[[assignment]]\nkind = {kind:?}\n{names}shard = 3\ngeneration = {generation}\n\
              leader = {leader:?}\nreplicas = [{replicas}]\n"
@@ -77,7 +77,11 @@ impl Site {
     }
 
     pub fn write_catalog(&self, generation: u64, leader: &str) {
-        let tables = vector_tables(generation, leader, &["node-1", "node-2", "node-3"]);
+        self.write_catalog_with(generation, leader, &["node-1", "node-2", "node-3"]);
+    }
+
+    pub fn write_catalog_with(&self, generation: u64, leader: &str, replicas: &[&str]) {
+        let tables = vector_tables(generation, leader, replicas);
         let path = self.brokers.cluster.catalog();
         let fresh = path.with_extension("new");
         std::fs::write(&fresh, format!("{}{tables}", self.plain_catalog)).expect("a file");

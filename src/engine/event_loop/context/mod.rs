@@ -198,6 +198,7 @@ impl<H: Host> Context<H> {
         self.verifier.replace_keys(catalog);
         self.tenants.add(catalog);
         self.reset_retention(&earlier);
+        self.forget_failures();
         earlier
     }
 

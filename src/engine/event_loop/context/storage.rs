@@ -241,6 +241,14 @@ impl<H: Host> Context<H> {
         Failure::LogFailed
     }
 
+    /// Forgets the failures of shards that were removed or moved away. One that comes back has other logs.
+    pub(super) fn forget_failures(&mut self) {
+        self.io.failures.retain(|shard, _| {
+            let route = self.routes.shard(shard);
+            route.is_some_and(|route| route.is_local || route.is_follower)
+        });
+    }
+
     pub(crate) fn has_failed(&self, shard: &ShardId) -> bool {
         !self.io.failures.is_empty() && self.io.failures.contains_key(shard)
     }
