@@ -37,9 +37,13 @@ enum Timer {
     TimedOut(NodeId),
 }
 
-/// The start time of each running timer, by shard.
 #[derive(Debug, Default)]
-pub(super) struct Timers(BTreeMap<ShardId, BTreeMap<Timer, MonoTime>>);
+pub(super) struct Timers {
+    /// The start time of each running timer.
+    by_shard: BTreeMap<ShardId, BTreeMap<Timer, MonoTime>>,
+    /// Whether the last round put off replacements for [`MASS_LOSS_PAUSE`].
+    is_paused: bool,
+}
 
 /// The state of one round of planning moves for all shards.
 pub(super) struct Moves<'a> {
@@ -72,7 +76,7 @@ impl<'a> Moves<'a> {
             presence,
             now,
         } = facts;
-        timers.0.retain(|id, timers| {
+        timers.by_shard.retain(|id, timers| {
             let Some(state) = view.shards.get(id) else {
                 return false;
             };
@@ -92,12 +96,17 @@ impl<'a> Moves<'a> {
             .filter_map(|node| presence.absent_for(node, now));
         let is_mass_loss =
             absences.filter(|time| *time < MASS_LOSS_PAUSE).count() * 3 > view.nodes.len();
-        let is_lost = |node| {
-            let is_overdue = presence
-                .absent_for(node, now)
-                .is_some_and(|time| is_past(time, limits.replace_after_s));
-            is_overdue && !is_mass_loss && presence.is_gone(node, now)
+        let is_overdue = |node| {
+            let absence = presence.absent_for(node, now);
+            absence.is_some_and(|time| is_past(time, limits.replace_after_s))
+                && presence.is_gone(node, now)
         };
+        let is_paused = is_mass_loss && view.nodes.keys().any(is_overdue);
+        if is_paused && !timers.is_paused {
+            tracing::warn!("more than a third of the brokers are gone; their replicas are replaced only after 10 minutes");
+        }
+        timers.is_paused = is_paused;
+        let is_lost = |node| is_overdue(node) && !is_mass_loss;
         let unwanted = view
             .nodes
             .iter()
@@ -135,7 +144,7 @@ impl<'a> Moves<'a> {
         now.since(
             *self
                 .timers
-                .0
+                .by_shard
                 .entry(id.clone())
                 .or_default()
                 .entry(timer)
@@ -145,19 +154,19 @@ impl<'a> Moves<'a> {
 
     fn has_timer(&self, id: &ShardId, matches: impl Fn(&Timer) -> bool) -> bool {
         self.timers
-            .0
+            .by_shard
             .get(id)
             .is_some_and(|timers| timers.keys().any(matches))
     }
 
     /// When a step of the shard last timed out with `node`. Candidates are tried in this order, and so in turn.
     fn timed_out_at(&self, id: &ShardId, node: &NodeId) -> Option<MonoTime> {
-        let timers = self.timers.0.get(id)?;
+        let timers = self.timers.by_shard.get(id)?;
         timers.get(&Timer::TimedOut(node.clone())).copied()
     }
 
     fn note_timeout(&mut self, id: &ShardId, node: &NodeId) {
-        let timers = self.timers.0.entry(id.clone()).or_default();
+        let timers = self.timers.by_shard.entry(id.clone()).or_default();
         timers.insert(Timer::TimedOut(node.clone()), self.facts.now);
     }
 
@@ -244,6 +253,9 @@ impl<'a> Moves<'a> {
             if is_best || self.elapsed(id, Timer::HandingOver(state.generation)) < HANDOVER_TIMEOUT
             {
                 return None;
+            }
+            if !self.has_timer(id, |timer| *timer == Timer::HandOverFailed) {
+                tracing::warn!(shard = %id, %successor, "a hand-over has not ended in time, and is tried again");
             }
             self.elapsed(id, Timer::HandOverFailed);
             self.note_timeout(id, successor);

@@ -110,6 +110,27 @@ fn each_replica_gets_one_turn_to_open_a_shard() {
         assert_eq!(rig.after(seconds).leader.node, replicas[leader]);
     }
     assert_eq!(rig.after(0).generation, Generation(3));
+    assert!(rig.after(120).generation > Generation(3), "for ten minutes");
+}
+
+#[test]
+fn after_the_loss_of_many_brokers_replicas_are_replaced_ten_minutes_late() {
+    let (mut rig, replicas) = Rig::new();
+    let mut cluster = Cluster::new(Id(1), None, ClusterState::Running);
+    cluster.limits.replace_after_s = 60;
+    rig.open().put(&Key::Cluster, &cluster);
+    let outsider = rig.view.nodes.keys().find(|node| !replicas.contains(node));
+    for node in [outsider.unwrap().clone(), replicas[2].clone()] {
+        rig.view.revision += 1;
+        rig.view.apply(&Entry {
+            key: Key::Live(node).to_string(),
+            value: None,
+            revision: rig.view.revision,
+        });
+    }
+    assert_eq!(rig.after(590).goal, None);
+    let state = rig.after(20);
+    assert!(!state.target().contains(&replicas[2]), "{state:?}");
 }
 
 #[test]
