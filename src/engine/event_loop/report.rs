@@ -95,6 +95,12 @@ impl<H: Host> EventLoop<H> {
         health.core_shards.set(held.count() as u64);
         health.stream_records.set(records.sum());
         health.shard_failures.set(snapshot.failures.len() as u64);
+        let waiting = self.leader.held_requests()
+            + self.logs.waiting_stream_requests()
+            + self.cx.deferred_requests();
+        health.requests_waiting.set(waiting as u64);
+        let is_retention_waiting = self.cx.agreed.latest.is_retention_waiting();
+        health.retention_waiting.set(is_retention_waiting.into());
         let stats = storage.stats();
         let headroom = state.headroom(stats.free_bytes);
         health.storage_headroom_bytes.set(headroom);

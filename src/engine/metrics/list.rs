@@ -105,6 +105,7 @@ metrics! {
         counter cache_expired "cache_expired_total" "Expired cache entries whose delete was written.";
         counter cache_compactions "cache_compactions_total" "Compactions that trimmed a cache's, counter's or group's log.";
         counter cache_copied "cache_copied_records_total" "Live records appended again by compaction.";
+        counter cache_writes_held "cache_writes_held_total" "Cache writes that had to wait for compaction.";
         counter cache_loads "cache_loads_total" "Times the state of a cache or of its counters was read from its log.";
         counter group_requests "group_requests_total" "Consumer group requests served by this broker, whatever their outcome.";
         counter group_delivered "group_delivered_records_total" "Records handed to members of consumer groups.";
@@ -273,7 +274,10 @@ metrics! {
     HealthMetrics {
         gauge shards_under_replicated "shards_under_replicated" "Shards led here with a follower that is not caught up.";
         gauge shards_lagging "shards_lagging" "Under-replicated shards whose followers are all reachable and replicating, and only lag.";
+        gauge shards_slowed "shards_slowed" "Shards led here whose writers are slowed until a follower has caught up for a stop, a drain or a move.";
         gauge shards_without_quorum "shards_without_quorum" "Shards led here without a working majority.";
+        gauge requests_waiting "requests_waiting" "Requests that wait for their shard to open, load, get a lease or take writes again, or for their turn on a busy core.";
+        gauge_max retention_waiting "retention_waiting" "1 while retention deletes nothing, because too few brokers have confirmed this one's limits and clock.";
         gauge shard_failures "shard_failures" "Entries of `failures` in /status.";
         gauge stream_records "stream_records" "Records that streams hold here.";
         gauge_per_core storage_headroom_bytes "storage_headroom_bytes" "Free bytes on the core's disk beyond reserve-bytes and one segment.";

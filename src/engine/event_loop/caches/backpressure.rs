@@ -50,6 +50,7 @@ impl Caches {
         if !must_wait {
             return self.handle_request(cx, key, admitted);
         }
+        cx.metrics.cache_writes_held.inc();
         self.held.logs.insert(log);
         self.held.writes.push((key.clone(), admitted));
         Ok(())

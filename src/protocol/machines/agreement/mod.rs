@@ -64,6 +64,12 @@ impl Agreement {
         self.policy.is_informed && (is_checked || self.policy.peers.is_empty())
     }
 
+    /// Whether some stream has a limit, and nothing may be deleted yet.
+    #[doc(hidden)]
+    pub fn is_retention_waiting(&self) -> bool {
+        self.policy.own.has_limits() && !self.may_delete()
+    }
+
     /// What this broker answers a survey with.
     pub fn report(&self, now: MonoTime, wall_us: u64) -> Report {
         Report {
