@@ -25,6 +25,7 @@ impl<H: Host> EventLoop<H> {
             .state
             .inquiries()
             .answer(|shard| self.describe_log(shard));
+        self.leader.report_slowed(&self.cx);
         let mut followers = self
             .leader
             .check_followers(&self.cx, |node| self.links.reaches(node));

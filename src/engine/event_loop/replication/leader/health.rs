@@ -1,6 +1,7 @@
 //! How the followers of each led shard stand. Only reported: nothing is decided by it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use felix_uring_protocol::ids::NodeId;
 use felix_uring_protocol::machines::replication::leader::{CursorPhase, FollowerIdx};
@@ -9,6 +10,8 @@ use super::{state_of, Leader, LedShard};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Storage};
 use crate::shared::lag::{FollowerLag, FollowerState};
+
+const SLOWED_LINE_PERIOD: Duration = Duration::from_secs(60);
 
 impl Leader {
     /// Sets the gauges and lists every follower. Call it once for each report.
@@ -44,6 +47,23 @@ impl Leader {
         health.shards_lagging.set(lagging);
         health.shards_without_quorum.set(without_quorum);
         all
+    }
+
+    /// Tells operators of the shards whose writers wait for a follower. Call it once for each report.
+    pub(crate) fn report_slowed<H: Host>(&mut self, cx: &Context<H>) {
+        let mut slowed = self.shards.values().filter_map(|led| {
+            let follower = led.machine.as_ref()?.slows_writers_for().next()?;
+            Some((&led.shard, follower))
+        });
+        let example = slowed.next();
+        let shards = example.iter().count() + slowed.count();
+        let health = cx.state.metrics().health(cx.index.into());
+        health.shards_slowed.set(shards as u64);
+        if let Some((shard, follower)) = example {
+            if self.slowed_line.is_due(cx.now, SLOWED_LINE_PERIOD) {
+                tracing::warn!(shards, %shard, %follower, "writers are slowed until a follower that a stop, a drain or a move needs has caught up");
+            }
+        }
     }
 }
 

@@ -51,6 +51,7 @@ use storage_uring::LogRef;
 use crate::event_loop::context::{Alarm, Context, Slots, Timer};
 use crate::event_loop::host::{Decision, Host, Storage};
 use crate::shared::ShardFailure;
+use crate::throttle::Throttle;
 
 pub(crate) use commit::{refusal, Leading};
 pub(crate) use frames::{batch_answers, Outgoing, FRAME_COST_BYTES};
@@ -81,6 +82,7 @@ pub(crate) struct Leader {
     // The rest is used only with a catalog on etcd.
     held: admission::Held,
     lingering: linger::Lingering,
+    slowed_line: Throttle,
     /// When this broker last heard from the leaders of shards that it has just stopped following.
     followed_at: NameMap<Arc<ShardId>, MonoTime>,
     unreachable: NameSet<NodeId>,

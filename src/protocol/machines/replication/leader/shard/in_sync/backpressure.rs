@@ -11,6 +11,7 @@ use super::lag_limit::{LagLimit, Position};
 use super::progress::{Offsets, NEAR};
 use super::{Follower, InSync};
 use crate::catalog::etcd::planned::PlannedChange;
+use crate::ids::NodeId;
 use crate::machines::MonoTime;
 use crate::wire::internal::ReplicaLog;
 
@@ -129,7 +130,6 @@ impl InSync {
             synced,
             is_near,
         };
-        // Once there is a limit it stays while anybody is awaited, or the first burst would undo it.
         let Some(mut limit) = earlier.or_else(|| (!is_near).then(|| LagLimit::new(position, now)))
         else {
             // A stop cannot wait for the next input to show that a follower has fallen behind.
@@ -142,7 +142,12 @@ impl InSync {
         if has_changed {
             limit.start_over(position, now);
         }
-        if let Some(next_step) = limit.advance(position, now) {
+        let next_step = limit.advance(position, now);
+        // The writes that a stop has paused go to the next leader.
+        if limit.is_needless(now) && !self.change.is_stop {
+            return;
+        }
+        if let Some(next_step) = next_step {
             self.is_due(next_step, now);
         }
         self.lag_limit = Some(limit);
@@ -183,6 +188,17 @@ impl<G: ReportGate> ShardLeader<G> {
         } else {
             limit.write_end()
         }
+    }
+
+    /// The followers for which writers are being slowed.
+    #[doc(hidden)]
+    pub fn slows_writers_for(&self) -> impl Iterator<Item = &NodeId> {
+        let set = self.write_end().and(self.in_sync.as_deref());
+        let followers = set.into_iter().flat_map(|set| &set.followers);
+        followers
+            .zip(&self.spec.followers)
+            .filter(|(follower, _)| follower.role.is_awaited)
+            .map(|(_, node)| node)
     }
 
     /// Whether writers may be slowed for this follower, whose backlog therefore must not give way to them.
