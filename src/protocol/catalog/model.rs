@@ -243,6 +243,8 @@ pub struct Catalog {
     pub(super) withheld: HashSet<ShardId>,
     /// The broker for which this catalog was made is handing its shards over before a stop.
     pub(super) is_stopping: bool,
+    /// The broker for which this catalog was made cannot write to etcd.
+    pub(super) is_store_away: bool,
     pub(super) view: Option<Arc<View>>,
 }
 
@@ -251,6 +253,12 @@ impl Catalog {
     #[doc(hidden)]
     pub fn is_stopping(&self) -> bool {
         self.is_stopping
+    }
+
+    /// Whether etcd does not answer the broker that uses this catalog, or takes no writes.
+    #[doc(hidden)]
+    pub fn is_store_away(&self) -> bool {
+        self.is_store_away
     }
 
     /// The view of etcd that this catalog was built from. Its in-sync replicas may have changed since.

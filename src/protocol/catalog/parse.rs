@@ -167,6 +167,7 @@ fn read_root(
         view: None,
         withheld: HashSet::new(),
         is_stopping: false,
+        is_store_away: false,
     }
 }
 

@@ -127,6 +127,7 @@ fn has_same_brokers(a: &Catalog, b: &Catalog) -> bool {
         |(a, b): (&View, &View)| a.cluster == b.cluster && a.nodes == b.nodes && a.live == b.live;
     a.withheld == b.withheld
         && a.is_stopping == b.is_stopping
+        && a.is_store_away == b.is_store_away
         && a.view().zip(b.view()).is_some_and(is_same)
 }
 

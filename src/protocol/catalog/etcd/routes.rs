@@ -69,6 +69,7 @@ impl View {
             by_hand: Default::default(),
             withheld: Default::default(),
             is_stopping: false,
+            is_store_away: false,
             view: Some(self.shared()),
         }
     }

@@ -80,7 +80,8 @@ impl ProposalNumbers {
 }
 
 impl LedShard {
-    /// Tells the machine of the stops, drains and moves that concern the shard, and which followers are the faster ones.
+    /// Tells the machine of the stops, drains and moves that concern the shard, whether etcd could store a change, and
+    /// which followers are the faster ones.
     pub(super) fn update_plans<H: Host>(&mut self, cx: &Context<H>, speeds: &Speeds) {
         let catalog = cx.routes.catalog();
         let (Some(machine), Some(view)) = (&mut self.machine, catalog.view()) else {
@@ -89,6 +90,7 @@ impl LedShard {
         if let Some(state) = view.shards.get(&self.shard) {
             machine.on_planned_change(view.planned_change(state, catalog.is_stopping()));
         }
+        machine.on_catalog_away(catalog.is_store_away());
         let broker = |follower: FollowerIdx| self.followers[usize::from(follower.0)].broker;
         machine.on_speeds(|one, other| speeds.is_faster(broker(one), broker(other)));
     }

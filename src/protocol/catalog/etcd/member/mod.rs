@@ -128,6 +128,8 @@ pub struct Member {
     planned_at: MonoTime,
     calls: BTreeMap<Task, Call>,
     trouble: Option<(Trouble, MonoTime)>,
+    /// A trouble keeps the member from writing.
+    is_store_away: bool,
     health: Option<Health>,
     core_disks: BTreeMap<u16, CoreDisk>,
     disks: Disks,
@@ -164,6 +166,7 @@ impl Member {
             planned_at: now,
             calls: BTreeMap::new(),
             trouble: None,
+            is_store_away: false,
             health: None,
             core_disks: BTreeMap::new(),
             disks: Disks::default(),
@@ -210,6 +213,7 @@ impl Member {
     pub fn catalog(&self) -> Arc<Catalog> {
         let mut catalog = self.view.catalog(self.config.source.clone());
         catalog.is_stopping = self.is_stopping();
+        catalog.is_store_away = self.is_store_away;
         for (id, state) in &self.view.shards {
             if state.leader.node == self.config.me && !self.may_lead(state) {
                 catalog.withheld.insert(id.clone());
@@ -421,7 +425,13 @@ impl Member {
             self.send(Task::Health, Request::Health);
         }
         // Do not write to a full etcd: our writes are nested transactions, which some versions apply despite NOSPACE.
-        if self.is_current() && !self.health.as_ref().is_some_and(|health| health.is_full) {
+        let may_write =
+            self.is_current() && !self.health.as_ref().is_some_and(|health| health.is_full);
+        // Some troubles end only with a successful write, so a trouble alone must not keep leaders from proposing one.
+        let is_store_away = !may_write && self.trouble.is_some() && self.has_registered();
+        self.routes_changed |= self.is_store_away != is_store_away;
+        self.is_store_away = is_store_away;
+        if may_write {
             self.register();
             self.propose();
             self.advance_fences();

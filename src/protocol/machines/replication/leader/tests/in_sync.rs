@@ -371,6 +371,37 @@ fn no_hand_over_while_an_earlier_lease_may_last() {
 }
 
 #[test]
+fn a_hand_over_waits_until_etcd_can_store_it() {
+    let mut rig = Rig::three();
+    rig.lead.leader.on_catalog_away(true);
+    rig.learn(B, |b| b.is_successor = true);
+    rig.lead.leader.on_drained();
+    assert!(rig.lead.leader.takes_requests());
+    rig.lead.leader.on_catalog_away(false);
+    rig.review();
+    assert!(rig.lead.leader.is_draining());
+}
+
+#[test]
+fn a_probation_ends_on_a_steady_shard() {
+    let mut rig = Rig::three();
+    rig.learn(C, |c| c.crowding = (1, 0));
+    rig.append(MAIN, 110);
+    rig.serve(C);
+    rig.pass(100);
+    rig.store();
+    rig.append(MAIN, 120);
+    rig.serve_all();
+    rig.pass(9_999);
+    assert!(rig.proposals.is_empty());
+    let end = rig.lead.now + Duration::from_millis(1);
+    assert_eq!(rig.lead.leader.review_deadline(), Some(end));
+    rig.pass(1);
+    rig.store();
+    assert_eq!(rig.named(), "b");
+}
+
+#[test]
 fn commits_wait_briefly_for_a_successor_that_is_always_just_behind() {
     let mut rig = Rig::three();
     rig.append(MAIN, 110);

@@ -5,11 +5,6 @@ use std::time::Duration;
 use super::{Follower, InSync};
 use crate::machines::MonoTime;
 
-/// How long a follower that was slow stays on probation. Meanwhile, being in another zone or rack than the leader is
-/// not enough to bring it back into the in-sync set.
-const PROBATION: Duration = Duration::from_secs(60);
-/// The probation of a follower that usually answers clearly sooner than the in-sync replica in its place.
-const SHORT_PROBATION: Duration = Duration::from_secs(10);
 /// Commits pause for at most `HOLD` to let a follower reach the commit offset. Pauses start at least `HOLD_PERIOD`
 /// apart.
 const HOLD: Duration = Duration::from_millis(500);
@@ -50,12 +45,17 @@ impl Follower {
     #[inline]
     pub(super) fn keeps_up(&self) -> bool {
         let progress = &self.progress;
-        let is_suspect = progress.is_slow || progress.slow_at.is_some();
-        progress.is_near && !progress.is_failing && !is_suspect && !self.is_lost
+        progress.is_near && !progress.is_failing && !progress.is_slow && !self.is_lost
     }
 
     /// `None` if the follower must not be in the in-sync set, even if the set is then too small for a majority.
-    fn rank(&self, place: usize, is_quorum: bool, is_any_stuck: bool) -> Option<Rank> {
+    fn rank(
+        &self,
+        place: usize,
+        is_quorum: bool,
+        is_any_stuck: bool,
+        now: MonoTime,
+    ) -> Option<Rank> {
         let Self {
             facts, progress, ..
         } = self;
@@ -78,7 +78,7 @@ impl Follower {
             is_full: facts.is_full,
             is_leaving: facts.is_leaving,
             is_inactive: facts.is_inactive,
-            is_on_probation: is_new && progress.slow_at.is_some(),
+            is_on_probation: is_new && progress.probation.end(now).is_some(),
             crowding: facts.crowding,
             faster_followers: self.faster_followers,
             is_new,
@@ -93,17 +93,25 @@ impl InSync {
     /// it can join only by reaching the commit offset, which under load it might otherwise never do.
     #[inline]
     pub(super) fn choose(&mut self, is_quorum: bool, now: MonoTime) -> bool {
-        !self.keeps_choice() && self.choose_anew(is_quorum, now)
+        let awaits_better = !self.keeps_choice(now) && self.choose_anew(is_quorum, now);
+        self.deadline = MonoTime::earliest(self.deadline, self.probation_ends);
+        awaits_better
+    }
+
+    /// Whether the last ranking still stands, as long as all followers keep up.
+    #[inline]
+    pub(super) fn is_choice_current(&self, now: MonoTime) -> bool {
+        self.is_choice_settled && self.probation_ends.is_none_or(|end| now < end)
     }
 
     #[inline]
-    fn keeps_choice(&self) -> bool {
-        self.is_choice_settled && self.followers.iter().all(Follower::keeps_up)
+    fn keeps_choice(&self, now: MonoTime) -> bool {
+        self.is_choice_current(now) && self.followers.iter().all(Follower::keeps_up)
     }
 
     /// Checks I92: a choice that is kept is the one that a new ranking would make.
     pub(in super::super) fn is_kept_choice_right(&self, is_quorum: bool, now: MonoTime) -> bool {
-        if !self.keeps_choice() {
+        if !self.keeps_choice(now) {
             return true;
         }
         let mut anew = self.clone();
@@ -112,21 +120,22 @@ impl InSync {
     }
 
     fn choose_anew(&mut self, is_quorum: bool, now: MonoTime) -> bool {
+        let probations = self
+            .followers
+            .iter()
+            .map(|follower| follower.progress.probation);
+        self.probation_ends = probations.filter_map(|probation| probation.end(now)).min();
+        // Commits wait for the old set and the new one until etcd has stored a change. So a change that cannot be
+        // stored would gain nothing, and make the shard depend on more followers.
+        if self.is_catalog_away {
+            self.is_choice_settled = false;
+            return false;
+        }
         self.ranking.clear();
         let is_any_stuck = !self.change.departing.is_empty() && self.has_stuck_follower(now);
-        let slowest_named = self.named().map(|it| it.faster_followers).max();
         for place in 0..self.followers.len() {
-            let slow_at = self.followers[place].progress.slow_at;
-            let probation = if Some(self.followers[place].faster_followers) < slowest_named {
-                SHORT_PROBATION
-            } else {
-                PROBATION
-            };
-            if slow_at.is_some_and(|at| self.is_due(at + probation, now)) {
-                self.followers[place].progress.slow_at = None;
-            }
             let follower = &mut self.followers[place];
-            match follower.rank(place, is_quorum, is_any_stuck) {
+            match follower.rank(place, is_quorum, is_any_stuck, now) {
                 Some(rank) => self.ranking.push(rank),
                 None => self.must_report |= follower.listed.take().is_some(),
             }

@@ -43,6 +43,7 @@ impl InSync {
         let place = self.followers.iter().position(|it| it.facts.is_successor)?;
         let successor = &self.followers[place];
         let is_ready = self.pending.is_none()
+            && !self.is_catalog_away
             && !self.is_short
             && successor.is_named
             && successor.progress.is_near

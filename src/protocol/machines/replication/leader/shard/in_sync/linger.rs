@@ -25,7 +25,7 @@ impl InSync {
         let is_needed =
             |follower: &Follower| follower.facts.is_joining || follower.facts.is_always_wanted;
         // On a steady shard the deadline is when an outrun in-sync replica will count as stalled. Its replacement should
-        // hold everything by then.
+        // hold everything by then. So should a follower whose probation ends.
         let may_stall = self
             .deadline
             .is_some_and(|stalls_at| stalls_at <= now + self.spec.patience / 2);

@@ -19,6 +19,7 @@ mod hand_over;
 mod lag_limit;
 mod lease;
 mod linger;
+mod probation;
 mod progress;
 mod start;
 mod steady;
@@ -130,6 +131,10 @@ pub(super) struct InSync {
     deadline: Option<MonoTime>,
     /// At the last ranking all followers kept up and the chosen ones were complete, and no facts have changed since.
     is_choice_settled: bool,
+    /// The first end of a probation after the last ranking.
+    probation_ends: Option<MonoTime>,
+    /// etcd takes no writes from this broker.
+    is_catalog_away: bool,
     /// The tails of the companion logs, if those were idle at the last full review.
     idle_tails: Option<Offsets>,
     /// Reused buffer in which [`choice`] ranks the followers for the in-sync set.
@@ -325,6 +330,15 @@ impl<G: ReportGate> ShardLeader<G> {
         }
     }
 
+    /// While etcd takes no writes from this broker, the leader begins no change that would wait for one.
+    #[doc(hidden)]
+    pub fn on_catalog_away(&mut self, is_away: bool) {
+        if let Some(set) = &mut self.in_sync {
+            set.is_choice_settled &= set.is_catalog_away == is_away;
+            set.is_catalog_away = is_away;
+        }
+    }
+
     /// Requests a status again from the followers known to have damage, unless they are being rebuilt. One of an older
     /// release closes a damaged log only while no work on it is in flight, so its first answer may not show the damage.
     pub fn ask_damaged(&mut self) {
@@ -365,6 +379,22 @@ impl<G: ReportGate> ShardLeader<G> {
             .iter()
             .zip(&self.spec.followers);
         Some(all.filter(|(it, _)| it.is_named).map(|(_, node)| node))
+    }
+
+    /// For the simulator's checkers: what slows or pauses this shard now.
+    #[doc(hidden)]
+    pub fn restraint(&self) -> Option<&'static str> {
+        let set = self.in_sync.as_deref()?;
+        let restraints = [
+            (set.lag_limit.is_some(), "writers have a limit"),
+            (set.is_catalog_away, "the in-sync replicas cannot change"),
+            (set.is_held, "commits are paused"),
+            (set.pending.is_some(), "a report is not stored"),
+            (!set.hand_over.is_idle(), "a hand-over is in progress"),
+        ];
+        restraints
+            .into_iter()
+            .find_map(|(applies, text)| applies.then_some(text))
     }
 
     /// The commit offset of the shard's log at index `at`. With a catalog file only the main log has one.

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use super::super::{ReportGate, ShardLeader, ShippedLog};
+use super::probation::Probation;
 use super::InSync;
 use crate::ids::NodeId;
 use crate::machines::replication::types::is_a_state;
@@ -48,7 +49,7 @@ pub(super) struct Progress {
     outrun_at: Option<MonoTime>,
     /// How long the records of this round lingered for the other followers.
     head_start: Duration,
-    pub slow_at: Option<MonoTime>,
+    pub probation: Probation,
     /// While `is_slow`: when the follower last took a record, or else became slow.
     advanced_at: MonoTime,
 }
@@ -219,7 +220,8 @@ impl InSync {
         let limit = || (heard_at() + patience).min(since + patience * BUSY_FACTOR);
         if self.is_due(since + patience, now) && self.is_due(limit(), now) {
             let progress = &mut self.followers[place].progress;
-            (progress.is_slow, progress.slow_at) = (true, Some(now));
+            progress.is_slow = true;
+            progress.probation.on_stall(now);
             progress.advanced_at = now;
         }
     }

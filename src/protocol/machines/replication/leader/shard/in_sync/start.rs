@@ -76,7 +76,7 @@ impl<G: ReportGate> ShardLeader<G> {
     /// set and can list only followers that have answered their probes, so the leader waits up to `patience` for those
     /// answers, or up to [`MAJORITY_PATIENCE`].
     pub(super) fn may_report_first(&self, set: &mut InSync, now: MonoTime) -> bool {
-        if set.pending.is_some() || set.fault.is_some() {
+        if set.pending.is_some() || set.fault.is_some() || set.is_catalog_away {
             return false;
         }
         let is_probed = |(place, Follower { facts, .. }): (usize, &Follower)| {

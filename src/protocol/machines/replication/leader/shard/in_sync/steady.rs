@@ -19,7 +19,7 @@ impl InSync {
     ) -> Option<u64> {
         let mut synced = self.idle_tails?;
         synced[0] = main.synced;
-        let is_steady = self.is_choice_settled
+        let is_steady = self.is_choice_current(now)
             && !self.must_report
             && !self.is_short
             && self.fault.is_none()
@@ -47,7 +47,7 @@ impl InSync {
                 furthest = furthest.max(position);
             }
         }
-        let mut deadline = None;
+        let mut deadline = self.probation_ends;
         for follower in self
             .followers
             .iter_mut()
