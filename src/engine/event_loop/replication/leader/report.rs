@@ -21,17 +21,20 @@ use crate::throttle::Throttle;
 const MAX_LISTED_HALTS: usize = 1024;
 const MAX_LISTED_BEHIND: usize = 256;
 
-/// Limits the log lines about each follower's disk. A full disk halts all its replicas, and halts them again whenever
-/// one write has succeeded.
+/// Limits the log lines about halts that hit all replicas of a follower, and hit them again at each retry.
 #[derive(Default)]
-pub(super) struct HaltLines(BTreeMap<String, Throttle>);
+pub(super) struct HaltLines(BTreeMap<(String, &'static str), Throttle>);
 
 impl HaltLines {
     fn is_due(&mut self, follower: &str, reason: HaltReason, now: Instant) -> bool {
-        if reason != HaltReason::Storage {
+        use HaltReason::{Malformed, Storage, Unauthorized};
+        if !matches!(reason, Storage | Unauthorized | Malformed) {
             return true;
         }
-        let line = self.0.entry(follower.to_owned()).or_default();
+        let line = self
+            .0
+            .entry((follower.to_owned(), reason.name()))
+            .or_default();
         line.is_due(now, Duration::from_secs(60))
     }
 }

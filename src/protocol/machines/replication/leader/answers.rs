@@ -9,6 +9,9 @@ use crate::machines::replication::types::{ReplicaStatus, DUPLICATE_LEADER};
 use crate::machines::rewind::Rewind;
 use crate::machines::MonoTime;
 
+/// How long a follower is left alone that has answered `Unauthorized`, or `Malformed` to every resend.
+const REFUSAL_RETRY: std::time::Duration = std::time::Duration::from_secs(30);
+
 /// The outcome of a request to a follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Answered {
@@ -62,8 +65,8 @@ pub(super) enum RebuildStep {
     Refused,
     /// The rebuilt replica has caught up.
     Completed,
-    /// The follower became unreachable during its rebuild, which then no longer counts towards the limit on concurrent
-    /// rebuilds.
+    /// The follower became unreachable or ran out of space during its rebuild, which then no longer counts towards the
+    /// limit on concurrent rebuilds.
     Interrupted,
 }
 
@@ -159,6 +162,7 @@ impl Cursor {
         self.on_accepted(durable, at.now);
         at.effects.is_fencing = true;
         let before = self.position;
+        let mut is_refilled = false;
         match sent {
             Sent::Probe { at: probed } => {
                 self.next = durable;
@@ -169,6 +173,11 @@ impl Cursor {
             }
             Sent::Records { end, .. } => {
                 self.position = before.max(Some(durable));
+                let is_last = self
+                    .last_rebuild_batch
+                    .take_if(|last| *last == end)
+                    .is_some();
+                is_refilled = is_last && durable >= end;
                 if durable >= end {
                     self.next = self.next.max(durable);
                 } else if self.window.is_empty() && self.fetching.is_none() {
@@ -195,12 +204,14 @@ impl Cursor {
             }
         }
         at.effects.moved = self.position != before;
-        self.finish_rebuild_when_caught_up(at);
+        // Under load the log has grown again by the time that any batch is answered.
+        if is_refilled || self.position >= Some(at.log.synced) {
+            self.finish_rebuild(at);
+        }
     }
 
-    fn finish_rebuild_when_caught_up(&mut self, at: &mut Context<'_>) {
-        let is_caught_up = self.position >= Some(at.log.synced);
-        if self.holds_slot && self.halt.is_none() && is_caught_up && at.effects.rebuild.is_none() {
+    fn finish_rebuild(&mut self, at: &mut Context<'_>) {
+        if self.holds_slot && self.halt.is_none() && at.effects.rebuild.is_none() {
             self.refused_rebuilds.reset();
             at.effects.rebuild = Some(RebuildStep::Completed);
         }
@@ -246,6 +257,7 @@ impl Cursor {
                 if !std::mem::replace(&mut self.storage_failed, true) {
                     at.effects.halted = Some(HaltReason::Storage);
                 }
+                self.interrupt_rebuild(at);
             }
             PeerCode::FencedEpoch => {}
         }
@@ -313,6 +325,10 @@ impl Cursor {
             return self.put_off_rebuild(at);
         }
         self.pause_passing(PauseCause::Unreachable, at);
+        self.interrupt_rebuild(at);
+    }
+
+    fn interrupt_rebuild(&self, at: &mut Context<'_>) {
         if self.holds_slot {
             at.effects.rebuild = Some(RebuildStep::Interrupted);
         }
@@ -334,7 +350,7 @@ impl Cursor {
                 // The follower does not support rebuilds, so it stays halted until an operator acts.
                 if let Some(halt) = &mut self.halt {
                     halt.is_asked = false;
-                    halt.rebuild_at = MonoTime::from_micros(u64::MAX);
+                    halt.retry_at = MonoTime::from_micros(u64::MAX);
                 }
                 at.effects.rebuild = Some(RebuildStep::Refused);
             }
@@ -363,7 +379,7 @@ impl Cursor {
             .next(at.limits.failed_base, at.limits.failed_max);
         if let Some(halt) = &mut self.halt {
             halt.is_asked = false;
-            halt.rebuild_at = at.now + wait;
+            halt.retry_at = at.now + wait;
         }
         at.effects.rebuild = Some(RebuildStep::Refused);
     }
@@ -389,12 +405,16 @@ impl Cursor {
                 .next(at.limits.failed_base, at.limits.failed_max),
             false => std::time::Duration::ZERO,
         };
-        self.halt = Some(Halt {
+        let mut halt = Halt {
             reason,
-            rebuild_at: at.now + wait,
+            retry_at: at.now + wait,
             is_asked: false,
             differs_at: 0,
-        });
+        };
+        if halt.is_refusal() {
+            halt.retry_at = at.now + REFUSAL_RETRY;
+        }
+        self.halt = Some(halt);
     }
 
     fn pause_passing(&mut self, cause: PauseCause, at: &mut Context<'_>) {

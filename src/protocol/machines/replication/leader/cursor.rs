@@ -119,12 +119,22 @@ pub(super) struct Pause {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Halt {
     pub reason: HaltReason,
-    /// The earliest time at which a rebuild may be requested.
-    pub rebuild_at: MonoTime,
+    /// The earliest time at which a rebuild may be requested, or a follower that has refused requests is tried again.
+    pub retry_at: MonoTime,
     /// A rebuild request is in flight.
     pub is_asked: bool,
     /// The offset of the first differing record, if the follower named one.
     pub differs_at: u64,
+}
+
+impl Halt {
+    /// Whether the cause may pass on the follower alone, unseen by the leader.
+    pub(super) fn is_refusal(&self) -> bool {
+        matches!(
+            self.reason,
+            HaltReason::Unauthorized | HaltReason::Malformed
+        )
+    }
 }
 
 /// A request in flight.
@@ -192,6 +202,10 @@ pub struct Cursor {
     pub(super) pause: Option<Pause>,
     pub(super) halt: Option<Halt>,
     pub(super) holds_slot: bool,
+    /// During a rebuild: where the leader's log ended when the fetch in progress began.
+    rebuild_tail: Option<u64>,
+    /// During a rebuild: the end of the first batch in flight that left nothing more to fetch.
+    pub(super) last_rebuild_batch: Option<u64>,
     /// The base that the follower was last told at this generation.
     pub(super) told_base: u64,
     /// An answer on the current connection has shown that the follower supports this log's message kinds.
@@ -307,7 +321,8 @@ impl Cursor {
     #[inline]
     pub fn next_deadline(&self) -> Option<MonoTime> {
         if let Some(halt) = self.halt {
-            return (halt.reason.is_rebuildable() && !halt.is_asked).then_some(halt.rebuild_at);
+            let awaits_rebuild = halt.reason.is_rebuildable() && !halt.is_asked;
+            return (awaits_rebuild || halt.is_refusal()).then_some(halt.retry_at);
         }
         self.pause
             .map(|pause| pause.until)
@@ -329,7 +344,7 @@ impl Cursor {
         if let Some(halt) = self.halt {
             let may = halt.reason.is_rebuildable()
                 && !halt.is_asked
-                && now >= halt.rebuild_at
+                && now >= halt.retry_at
                 && log.may_place();
             return if may { Want::Rebuild } else { Want::Nothing };
         }
@@ -429,6 +444,7 @@ impl Cursor {
                 let id = self.take_id();
                 self.next = from;
                 self.fetching = Some((id, from));
+                self.rebuild_tail = self.holds_slot.then_some(log.synced);
                 let ask = Ask::Fetch {
                     from: Offset(from),
                     max_bytes: limits.batch_bytes,
@@ -495,6 +511,9 @@ impl Cursor {
         match fetched {
             Fetched::Records { end, bytes } if end.0 > first => {
                 self.on_records_sent(id, first..end.0, bytes);
+                if self.rebuild_tail.take().is_some_and(|tail| end.0 >= tail) {
+                    self.last_rebuild_batch.get_or_insert(end.0);
+                }
                 true
             }
             Fetched::Trimmed if !self.is_started && self.exchange.compare_at.is_some() => {
@@ -552,23 +571,27 @@ impl Cursor {
         (self.is_known_to_take_it, self.told_base) = (false, 0);
         self.pause
             .take_if(|pause| pause.cause == PauseCause::Unreachable);
-        let was_unsupported = self
-            .halt
-            .take_if(|halt| matches!(halt.reason, HaltReason::Unsupported | HaltReason::Malformed));
-        self.restart_if(was_unsupported.is_some());
+        let may_be_cured =
+            |halt: &mut Halt| halt.is_refusal() || halt.reason == HaltReason::Unsupported;
+        let was_halted = self.halt.take_if(may_be_cured);
+        self.restart_if(was_halted.is_some());
     }
 
     /// Retries a follower that refused requests, after a catalog reload that left this shard's assignment unchanged.
     pub fn on_view(&mut self) {
         self.pause
             .take_if(|pause| pause.cause == PauseCause::StaleRoute);
-        let was_refused = self.halt.take_if(|halt| {
-            matches!(
-                halt.reason,
-                HaltReason::Unauthorized | HaltReason::Malformed
-            )
-        });
+        let was_refused = self.halt.take_if(|halt| halt.is_refusal());
         self.restart_if(was_refused.is_some());
+    }
+
+    /// Retries a follower that refused requests, if that is due. Returns whether it was.
+    #[inline]
+    pub(super) fn retry_refused(&mut self, now: MonoTime) -> bool {
+        let is_due = |halt: &mut Halt| halt.is_refusal() && halt.retry_at <= now;
+        let was_refused = self.halt.take_if(is_due).is_some();
+        self.restart_if(was_refused);
+        was_refused
     }
 
     /// Forgets the follower's acknowledged offset and the requests in flight.
@@ -628,6 +651,8 @@ impl Cursor {
             self.next = self.next.min(first);
         }
         self.window.clear();
+        self.rebuild_tail = None;
+        self.last_rebuild_batch = None;
         self.exchange.commit_told = 0;
         self.window_bytes = 0;
         self.fetching = None;

@@ -45,7 +45,7 @@ impl HaltReason {
                 "that broker's catalog names another leader or other replicas at this generation: give every broker the same catalog"
             }
             Self::Storage => "if that broker's disk is full, free space: shipping resumes within seconds; if a write failed there (see its status), check the disk and restart it",
-            Self::Malformed => "batches arrive damaged: check memory and versions of both brokers; shipping resumes when that broker reconnects",
+            Self::Malformed => "batches arrive damaged: check memory and versions of both brokers; shipping is tried again every 30 s",
             Self::LeaderBehind => "name the replica that holds the most leader, at the next generation, in every broker's catalog; this broker then catches up as a follower. Stop it first if one of the replicas runs a program that answers no status request. To discard those records instead, stop their brokers, run `felix-uring log delete` there, and restart this one",
             Self::DuplicateLeader => "two brokers run with this node id: stop this one, and do not start it again beside the other",
         }

@@ -225,7 +225,7 @@ impl<G: ReportGate> ShardLeader<G> {
         if want == Want::Rebuild {
             if !is_unnamed || !may_rebuild || !slots.try_take() {
                 if let Some(halt) = &mut cursor.halt {
-                    halt.rebuild_at = now + limits.slot_poll;
+                    halt.retry_at = now + limits.slot_poll;
                 }
                 return None;
             }
@@ -531,12 +531,12 @@ impl<G: ReportGate> ShardLeader<G> {
             .as_ref()
             .and_then(|verifying| verifying.until);
         for log in self.logs.active() {
-            // Skip halted cursors until the shard is open: no rebuild can start before then, so their deadlines would
-            // stay in the past and hide all later deadlines.
+            // No rebuild can start before the shard is open, so its deadline would stay in the past and hide all later
+            // deadlines.
             for cursor in log
                 .cursors
                 .iter()
-                .filter(|cursor| self.is_open() || cursor.is_shipped_to())
+                .filter(|cursor| self.is_open() || cursor.halt.is_none_or(|halt| halt.is_refusal()))
             {
                 next = MonoTime::earliest(next, cursor.next_deadline());
             }
@@ -546,6 +546,7 @@ impl<G: ReportGate> ShardLeader<G> {
 
     /// Handles the timers that have expired by `now`, such as retry delays and the wait for followers' statuses.
     pub fn on_time(&mut self, now: MonoTime) {
+        let mut has_resumed = false;
         // An idle companion log has no timers.
         for cursor in self
             .logs
@@ -554,6 +555,10 @@ impl<G: ReportGate> ShardLeader<G> {
             .flat_map(|log| &mut log.cursors)
         {
             cursor.on_time(now);
+            has_resumed |= cursor.retry_refused(now);
+        }
+        if has_resumed {
+            self.advance_mark();
         }
         self.verify(now);
     }

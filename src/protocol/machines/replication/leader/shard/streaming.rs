@@ -110,7 +110,7 @@ impl Cursor {
     /// `main` is the log of this cursor, and `generation` the leader's.
     #[inline(always)]
     pub(super) fn is_streaming(&self, main: &ShippedLog, generation: Generation) -> bool {
-        self.is_matched(main.base) && !main.has_surplus(self, generation)
+        self.is_matched(main.base) && !self.holds_slot && !main.has_surplus(self, generation)
     }
 
     /// Takes the answer that the oldest request in flight, a batch, is durable. `None` leaves it to

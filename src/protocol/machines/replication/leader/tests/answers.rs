@@ -241,10 +241,35 @@ fn unauthorized_stops_until_the_view_changes() {
     let id = lead.send(B, 20);
     lead.answer(B, id, refused(PeerCode::Unauthorized));
     assert_eq!(lead.cursor(B).halted(), Some(HaltReason::Unauthorized));
-    lead.pass(Duration::from_secs(3600));
+    lead.pass(Duration::from_secs(29));
     assert_eq!(lead.ask(B), None);
     lead.leader.on_view();
     assert!(matches!(lead.ask_main(B).unwrap().ask, Ask::Probe { .. }));
+}
+
+#[test]
+fn a_follower_that_has_refused_is_tried_again_every_30_s_and_when_it_reconnects() {
+    for (code, refusals) in [(PeerCode::Unauthorized, 1), (PeerCode::Malformed, 4)] {
+        for reconnects in [false, true] {
+            let mut lead = Lead::caught_up(10);
+            lead.append(20);
+            for _ in 0..refusals {
+                let id = lead.send(B, 20);
+                lead.answer(B, id, refused(code));
+            }
+            let wait = Duration::from_secs(30);
+            assert_eq!(lead.leader.next_deadline(), Some(lead.now + wait));
+            if reconnects {
+                lead.leader.on_peer_up(B);
+            } else {
+                lead.pass(wait);
+            }
+            lead.answer_probe(B, ok(10));
+            let id = lead.send(B, 20);
+            lead.answer(B, id, ok(20));
+            assert_eq!(lead.leader.mark(), Some(20));
+        }
+    }
 }
 
 #[test]

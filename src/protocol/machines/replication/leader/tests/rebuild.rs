@@ -38,6 +38,32 @@ fn a_diverged_follower_is_rebuilt_and_holds_its_slot_until_it_is_caught_up() {
     assert_eq!((lead.count(started), lead.count(completed)), (1, 1));
 }
 
+/// A rebuild of `b` that has been sent all 100 records, by a leader that has synced ten more since.
+fn rebuilding_under_load() -> (Lead, AskId) {
+    let mut lead = diverged(0, 1);
+    let asked = lead.ask_main(B).unwrap();
+    lead.answer(B, asked.id, ok(0));
+    let id = lead.send(B, 100);
+    lead.append(110);
+    (lead, id)
+}
+
+#[test]
+fn a_rebuild_ends_although_the_log_keeps_growing() {
+    let (mut lead, id) = rebuilding_under_load();
+    lead.send(B, 110);
+    lead.answer(B, id, ok(100));
+    assert_eq!(lead.cursor(B).phase(), CursorPhase::Shipping);
+    assert_eq!(lead.slots.free.get(), 1);
+}
+
+#[test]
+fn a_rebuild_on_a_full_disk_holds_up_no_other() {
+    let (mut lead, id) = rebuilding_under_load();
+    lead.answer(B, id, refused(PeerCode::StorageFailed));
+    assert_eq!(lead.slots.free.get(), 1);
+}
+
 #[test]
 fn acknowledgements_from_before_a_rebuild_do_not_count() {
     let mut lead = Lead::caught_up(100);
