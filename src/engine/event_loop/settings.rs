@@ -128,6 +128,8 @@ pub struct RebuildBudget {
     origin: OnceLock<Instant>,
     /// Until when after `origin` the bandwidth for moves is spent, in microseconds.
     spent_until: AtomicU64,
+    /// The bytes a second at which it was spent.
+    spent_at_rate: AtomicU64,
 }
 
 impl RebuildBudget {
@@ -137,6 +139,7 @@ impl RebuildBudget {
             free: AtomicUsize::new(at_once),
             origin: OnceLock::new(),
             spent_until: AtomicU64::new(0),
+            spent_at_rate: AtomicU64::new(0),
         }
     }
 
@@ -148,6 +151,9 @@ impl RebuildBudget {
         let now = now
             .saturating_duration_since(*self.origin.get_or_init(|| now))
             .as_micros() as u64;
+        if self.spent_at_rate.swap(per_second, Ordering::Relaxed) != per_second {
+            self.spent_until.store(now, Ordering::Relaxed);
+        }
         self.spent_until.fetch_max(now, Ordering::Relaxed);
         Duration::from_micros(self.spent_until.fetch_add(cost, Ordering::Relaxed) + cost - now)
     }

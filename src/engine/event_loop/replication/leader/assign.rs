@@ -13,7 +13,7 @@ use felix_uring_protocol::wire::internal::ShardRef;
 use storage_uring::{LogRef, Loss};
 
 use super::super::{log_kind, log_state};
-use super::shard_state::{facts_of, state_of};
+use super::shard_state::{facts_of, move_rate, state_of};
 use super::ship::Follower;
 use super::{Leader, LedShard};
 use crate::event_loop::context::{Alarm, Context};
@@ -54,7 +54,11 @@ impl Leader {
         self.refused.retain(|shard, (at, _)| {
             state_of(&cx.routes, shard).is_some_and(|state| Some(state.generation) == *at)
         });
+        let has_new_rate = move_rate(earlier) != move_rate(&cx.routes);
         for id in self.shards.tokens() {
+            if let Some(led) = self.shards.get_mut(id).filter(|_| has_new_rate) {
+                led.paced_until = cx.mono;
+            }
             let led = self.shards.get(id);
             if led.is_some_and(|it| !cx.routes.is_unchanged(earlier, &it.shard)) {
                 self.reassign(cx, id);

@@ -22,6 +22,15 @@ pub(crate) fn state_of<'a>(routes: &'a RouteTable, shard: &ShardId) -> Option<&'
     Some(routes.catalog().view()?.shards.get(shard)?)
 }
 
+/// The bytes a second at which new replicas are filled; 0 is no limit.
+pub(super) fn move_rate(routes: &RouteTable) -> u64 {
+    let cluster = routes
+        .catalog()
+        .view()
+        .and_then(|view| view.cluster.as_ref());
+    cluster.map_or(0, |cluster| cluster.limits.move_bytes_per_second)
+}
+
 pub(super) fn facts_of<'a>(
     routes: &'a RouteTable,
     unreachable: &'a NameSet<NodeId>,

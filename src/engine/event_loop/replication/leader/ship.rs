@@ -22,6 +22,7 @@ use super::batch::{Batch, RecentBatches};
 use super::catch_up::{CatchUpWindow, HeldBatch, Pace};
 use super::frames::{Outgoing, MAX_SHARED_BATCH_BYTES};
 use super::queue::{Entry, ReplicationQueue};
+use super::shard_state::move_rate;
 use super::stream::TurnBatches;
 use super::Leader;
 use crate::event_loop::context::{slot_of, Context, ReadResult, Reader, Slots, Timer};
@@ -462,12 +463,7 @@ impl Leader {
         };
         let bytes = payloads.total_payload_bytes();
         if is_filling {
-            let cluster = cx
-                .routes
-                .catalog()
-                .view()
-                .and_then(|it| it.cluster.as_ref());
-            let rate = cluster.map_or(0, |it| it.limits.move_bytes_per_second);
+            let rate = move_rate(&cx.routes);
             let wait = cx.settings.rebuilds.pace(cx.now, bytes as u64, rate);
             self.shards.get_mut(origin.led)?.paced_until = cx.mono + wait;
         }
