@@ -26,6 +26,7 @@ pub(crate) enum Feature {
     WideReads,
     ReleasesWithoutRuns,
     ExtremeLinger,
+    BurstAfterFaults,
 }
 
 impl Feature {
@@ -43,7 +44,7 @@ impl Feature {
             Self::IdleShards | Self::HastyOperator | Self::OutageDrill | Self::ExtremeSettings => {
                 150
             }
-            Self::PlannedAct => 60,
+            Self::PlannedAct | Self::BurstAfterFaults => 60,
         }
     }
 

@@ -70,10 +70,16 @@ use std::panic::{catch_unwind, AssertUnwindSafe};
 
 pub use check::readings::ReadingCounts;
 pub use env::Fault;
+use features::Feature;
 pub use profile::{profile_names, run_profile};
 use storage_uring::sim::HistoryCounts;
 pub use successions::search as search_successions;
 use world::World;
+
+/// The scripts that some random seeds run.
+const PLANNED_ACT: &str = "a_drawn_act_meets_a_drawn_network";
+const BURST_ON_ETCD: &str = "a_burst_follows_drawn_faults";
+const BURST_WITH_A_FILE: &str = "a_burst_follows_drawn_faults_with_a_file";
 
 /// The result of one seed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -143,9 +149,12 @@ pub fn run_seed(seed: u64, is_shown: bool) -> SeedReport {
     }
     run_beside(
         report,
-        &[clones::run, administration::run, |seed| {
-            successions::run(seed, false)
-        }],
+        &[
+            clones::run,
+            administration::run,
+            |seed| successions::run(seed, false),
+            |seed| run_script(seed, Feature::BurstAfterFaults, BURST_WITH_A_FILE),
+        ],
     )
 }
 
@@ -175,19 +184,22 @@ pub fn run_etcd_seed(seed: u64, is_shown: bool) -> SeedReport {
     let report = run_world(World::drawn(seed, is_shown, true), seed, World::run);
     run_beside(
         report,
-        &[|seed| successions::run(seed, true), run_planned_act],
+        &[
+            |seed| successions::run(seed, true),
+            |seed| run_script(seed, Feature::PlannedAct, PLANNED_ACT),
+            |seed| run_script(seed, Feature::BurstAfterFaults, BURST_ON_ETCD),
+        ],
     )
 }
 
-/// Runs a stop, a drain or a move over unequal links in a cluster of its own, if the seed has one.
-fn run_planned_act(seed: u64) -> Result<(), String> {
-    const SCRIPT: &str = "a_drawn_act_meets_a_drawn_network";
-    if !features::Feature::PlannedAct.is_on(seed) {
+/// Runs a script in a cluster of its own, if the seed has the feature.
+fn run_script(seed: u64, feature: Feature, script: &str) -> Result<(), String> {
+    if !feature.is_on(seed) {
         return Ok(());
     }
-    let report = run_scenario(SCRIPT, seed, false).expect("it is listed");
+    let report = run_scenario(script, seed, false).expect("it is listed");
     match report.failure {
-        Some(failure) => Err(format!("{failure} (trace it with --scenario {SCRIPT})")),
+        Some(failure) => Err(format!("{failure} (trace it with --scenario {script})")),
         None => Ok(()),
     }
 }

@@ -3,7 +3,7 @@
 use felix_uring_protocol::catalog::etcd::key::Key;
 use felix_uring_protocol::catalog::etcd::planner::{Planner, Presence};
 use felix_uring_protocol::catalog::etcd::shard::Goal;
-use felix_uring_protocol::catalog::etcd::values::{Id, Intent, Node};
+use felix_uring_protocol::catalog::etcd::values::{Cluster, Id, Intent, Node};
 use felix_uring_protocol::machines::MonoTime;
 
 use super::Due;
@@ -72,6 +72,12 @@ impl Env {
                 first_leads,
             })
         });
+    }
+
+    pub(crate) fn set_move_rate(&mut self, bytes_per_s: u64) {
+        let mut cluster = Cluster::clone(self.etcd.view.cluster.as_ref().expect("it runs"));
+        cluster.limits.move_bytes_per_second = bytes_per_s;
+        self.put(&Key::Cluster, &cluster);
     }
 
     pub(crate) fn set_replicas(&mut self, shard: usize, count: usize) {

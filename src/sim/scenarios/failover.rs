@@ -414,6 +414,7 @@ fn a_full_etcd_blocks_changes_of_in_sync_replicas(w: &mut World) {
     assert!(!w.within(15_000, |w| w.committed() == 5));
     w.env.etcd.full_until_us = 0;
     w.until(|w| w.committed() == 5 && w.in_sync() == [c]);
+    w.until(|w| w.trouble(0).is_none());
 }
 
 fn a_shard_stays_closed_after_a_hand_over_times_out(w: &mut World) {

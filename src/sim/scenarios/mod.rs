@@ -44,6 +44,7 @@ mod linger;
 mod networks;
 mod overload;
 mod promises;
+mod recovery;
 mod replication;
 mod reuse;
 mod runs;
@@ -65,6 +66,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
         .chain(networks::ALL)
         .chain(overload::ALL)
         .chain(promises::ALL)
+        .chain(recovery::ALL)
         .chain(reuse::ALL)
         .chain(runs::ALL)
         .chain(stalls::ALL)

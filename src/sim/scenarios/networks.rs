@@ -188,13 +188,7 @@ impl<'a> Load<'a> {
 
     fn drain(&mut self, node: usize) {
         self.world().env.set_intent(node, Intent::Draining);
-        self.finish_act("a drain", |world| {
-            (0..world.env.catalog.shards.len()).all(|shard| {
-                world.leader(shard) != node
-                    && world.is_settled(shard)
-                    && !world.in_sync_of(shard).contains(&node)
-            })
-        });
+        self.finish_act("a drain", |world| world.is_drained(node));
     }
 
     /// While a broker is drained, no stream runs ahead of its in-sync replicas.
@@ -318,11 +312,11 @@ fn names_record(line: &str, shard: &str, offset: u64) -> bool {
 }
 
 impl World {
-    fn draw_choices(&mut self) -> Choices {
+    pub(super) fn draw_choices(&mut self) -> Choices {
         Choices::new(self.env.random.workload.number(), 0)
     }
 
-    fn in_sync_of(&self, shard: usize) -> Vec<usize> {
+    pub(super) fn in_sync_of(&self, shard: usize) -> Vec<usize> {
         let replicas = self.env.state(shard).in_sync.iter();
         replicas.map(|replica| node_index(&replica.node)).collect()
     }
@@ -334,6 +328,15 @@ impl World {
             && self.env.is_redundant(shard)
             && state.goal.is_none()
             && state.successor.is_none()
+    }
+
+    /// Whether no shard needs the broker any more.
+    pub(super) fn is_drained(&self, node: usize) -> bool {
+        (0..self.env.catalog.shards.len()).all(|shard| {
+            self.leader(shard) != node
+                && self.is_settled(shard)
+                && !self.in_sync_of(shard).contains(&node)
+        })
     }
 
     fn replicas(&self) -> Vec<usize> {

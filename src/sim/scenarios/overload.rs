@@ -18,6 +18,7 @@ scenarios! {
     a_busy_core_leaves_the_surplus_with_its_clients: SlowCore,
     a_flood_comes_through_every_broker: Cluster::QUORUM,
     a_flood_of_puts_is_forwarded: Cluster::QUORUM,
+    the_full_rate_returns_after_an_overload: Cluster::QUORUM,
     a_quiet_shard_passes_a_flooded_one: Cluster { streams: 2, ..Cluster::QUORUM },
 }
 
@@ -279,6 +280,21 @@ fn a_flood_of_puts_is_forwarded(world: &mut World) {
         ..Flood::of_disk(DISK_RATE)
     };
     flood.run(&mut world.with_disk_rates(vec![DISK_RATE; 3]));
+}
+
+/// The slow disks shrink every window on the way.
+fn the_full_rate_returns_after_an_overload(world: &mut World) {
+    world.boot_all();
+    let slow_rate = DISK_RATE / 4;
+    let mut traffic = world.with_disk_rates(Vec::new());
+    for (rate, least) in [(slow_rate, 0.5), (2 * DISK_RATE, 0.8)] {
+        traffic.world.env.tenancy.disk_rates = vec![rate; 3];
+        let flood = Flood {
+            brokers: vec![0, 1],
+            ..Flood::of_disk(rate)
+        };
+        flood.run(&mut traffic).check_goodput(least);
+    }
 }
 
 fn a_quiet_shard_passes_a_flooded_one(world: &mut World) {

@@ -81,7 +81,8 @@ impl World {
                 .flatten()
                 .all(|it| it.unsettled().is_none())
             && self.unrepaired().is_none()
-            && self.unrest().is_none();
+            && self.unrest().is_none()
+            && self.restraint().is_none();
         let rounds = if self.env.etcd.is_on {
             LAST_WORDS / 2
         } else {

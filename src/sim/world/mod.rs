@@ -267,7 +267,8 @@ impl World {
                 return self.env.judge.fail(40, seen);
             }
         }
-        if let Some((invariant, seen)) = self.unrepaired().or_else(|| self.unrest()) {
+        let left = self.unrepaired().or_else(|| self.unrest());
+        if let Some((invariant, seen)) = left.or_else(|| self.restraint()) {
             self.env.judge.fail(invariant, seen);
         }
         self.subscribers_at_the_end();

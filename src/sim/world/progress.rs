@@ -30,6 +30,16 @@ impl World {
         false
     }
 
+    /// I98: what still slows or pauses a shard.
+    pub(crate) fn restraint(&self) -> Option<(u8, String)> {
+        (0..self.env.catalog.shards.len()).find_map(|shard| {
+            let node = self.env.catalog.current(shard).leader;
+            let core = self.nodes[node].get(self.env.core_of(node, shard))?;
+            let restraint = core.leader(shard)?.restraint()?;
+            Some((98, format!("on shard {shard}, {restraint}")))
+        })
+    }
+
     fn unserved(&self, shard: usize, since_us: u64) -> Option<String> {
         let is_served = self.env.judge.has_acknowledged(shard, since_us);
         (!is_served).then(|| format!("shard {shard} takes no write"))
