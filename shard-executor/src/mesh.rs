@@ -75,8 +75,9 @@ fn add(counter: &AtomicU64, count: u64) {
     counter.store(value, Ordering::Relaxed);
 }
 
-/// Keeps what different cores write in different cache lines.
-#[repr(align(64))]
+/// Keeps what different cores write in different cache lines. Some ARM processors have lines of 128 bytes, and x86
+/// fetches its lines in pairs.
+#[repr(align(128))]
 #[derive(Default)]
 struct Padded<T>(T);
 

@@ -18,7 +18,7 @@ pub fn describe_host(data_dir: &Path, plan: &CpuPlan) -> Host {
         name: line("/proc/sys/kernel/hostname"),
         cpu: CpuInfo::current()
             .ok()
-            .and_then(|info| info.model_name(0).map(String::from))
+            .and_then(|info| processor_name(&info))
             .unwrap_or_default(),
         cpus: usable_cpus().len() as u64,
         kernel: line("/proc/sys/kernel/osrelease"),
@@ -30,6 +30,24 @@ pub fn describe_host(data_dir: &Path, plan: &CpuPlan) -> Host {
         placement,
         optimised: !cfg!(debug_assertions),
     }
+}
+
+/// An ARM kernel gives no name, only the numbers of the designer and of the design.
+fn processor_name(info: &CpuInfo) -> Option<String> {
+    if let Some(name) = info.model_name(0) {
+        return Some(name.to_owned());
+    }
+    let implementer = info.get_field(0, "CPU implementer")?;
+    let part = info.get_field(0, "CPU part")?;
+    let name = match (implementer, part) {
+        ("0x41", "0xd08") => "Arm Cortex-A72",
+        ("0x41", "0xd0c") => "Arm Neoverse N1",
+        ("0x41", "0xd49") => "Arm Neoverse N2",
+        ("0x41", "0xd40") => "Arm Neoverse V1",
+        ("0x41", "0xd4f") => "Arm Neoverse V2",
+        _ => return Some(format!("ARM implementer {implementer}, part {part}")),
+    };
+    Some(name.to_owned())
 }
 
 fn line(path: &str) -> String {
@@ -74,6 +92,16 @@ fn file_system(dir: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn arm_processors_are_named_by_their_numbers() {
+        let name = |part: &str| {
+            let text = format!("processor\t: 0\nCPU implementer\t: 0x41\nCPU part\t: {part}\n");
+            processor_name(&procfs::FromBufRead::from_buf_read(text.as_bytes()).unwrap())
+        };
+        assert_eq!(name("0xd0c").unwrap(), "Arm Neoverse N1");
+        assert_eq!(name("0xfff").unwrap(), "ARM implementer 0x41, part 0xfff");
+    }
 
     #[test]
     fn this_machine_has_a_name() {

@@ -34,7 +34,7 @@ pub(crate) fn decode_leader<'a>(header: &ExtentHeader, bytes: &'a [u8]) -> Optio
 /// Fills in the checksum at the end of a body.
 pub(crate) fn seal(body: &mut [u8], log: LogId, offset: u64) {
     let end = body.len() - CRC_BYTES;
-    let crc = crc32c::crc32c_append(record_seed(log, offset), &body[..end]);
+    let crc = super::crc::append(record_seed(log, offset), &body[..end]);
     put_u32(body, end, crc);
 }
 
@@ -42,6 +42,6 @@ pub(crate) fn seal(body: &mut [u8], log: LogId, offset: u64) {
 pub(crate) fn opened<'a>(header: &ExtentHeader, bytes: &'a [u8]) -> Option<&'a [u8]> {
     let body = bytes.get(header.records_at()..header.total_len())?;
     let end = body.len().checked_sub(CRC_BYTES)?;
-    let crc = crc32c::crc32c_append(record_seed(header.log, header.first_offset), &body[..end]);
+    let crc = super::crc::append(record_seed(header.log, header.first_offset), &body[..end]);
     (crc == get_u32(body, end)).then(|| &body[..end])
 }

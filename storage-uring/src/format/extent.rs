@@ -184,7 +184,7 @@ impl ExtentHeader {
 
 #[inline]
 fn checksum(bytes: &[u8], name_len: usize) -> u32 {
-    let fixed = crc::of_few(&bytes[..CRC_AT]);
+    let fixed = crc::of(&bytes[..CRC_AT]);
     if name_len == 0 {
         return fixed;
     }

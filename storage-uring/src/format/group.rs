@@ -63,7 +63,7 @@ impl GroupHeader {
 
     /// Fills in the body checksum and zero-sector count from `group` and writes the header over its start.
     pub fn seal(mut self, uuid: &DataUuid, group: &mut [u8]) -> Self {
-        self.body_crc = crc32c::crc32c(&group[GROUP_HEADER_BYTES..self.used_len as usize]);
+        self.body_crc = super::crc::of(&group[GROUP_HEADER_BYTES..self.used_len as usize]);
         self.seal_summed(uuid, group)
     }
 
@@ -145,7 +145,7 @@ impl GroupHeader {
     pub fn body_matches(&self, group: &[u8]) -> bool {
         let used = self.used_len as usize;
         group.len() >= used
-            && crc32c::crc32c(&group[GROUP_HEADER_BYTES..used]) == self.body_crc
+            && super::crc::of(&group[GROUP_HEADER_BYTES..used]) == self.body_crc
             && Overwrite::decode(group).is_none_or(|overwrite| overwrite.matches(&group[..used]))
     }
 

@@ -146,7 +146,7 @@ impl FrameHeader {
         first_log: LogId,
     ) -> Self {
         self.used_len = frame.len() as u32;
-        self.body_crc = crc32c::crc32c(&frame[FRAME_HEADER_BYTES..]);
+        self.body_crc = crc::of(&frame[FRAME_HEADER_BYTES..]);
         frame.resize(frame.len().next_multiple_of(ALIGN), 0);
         frame[..FRAME_HEADER_BYTES].fill(0);
         put_u64(frame, 0, FRAME_MAGIC);
@@ -206,7 +206,7 @@ impl FrameHeader {
     /// Whether the body of `frame` matches the checksum in this header.
     pub fn body_matches(&self, frame: &[u8]) -> bool {
         let body = frame.get(FRAME_HEADER_BYTES..self.used_len as usize);
-        body.is_some_and(|body| crc32c::crc32c(body) == self.body_crc)
+        body.is_some_and(|body| crc::of(body) == self.body_crc)
     }
 }
 
@@ -219,7 +219,7 @@ fn header_crc(uuid: &DataUuid, bytes: &[u8]) -> u32 {
     let mut covered = [0; 16 + CRC_AT];
     covered[..16].copy_from_slice(uuid);
     covered[16..].copy_from_slice(&bytes[..CRC_AT]);
-    crc::of_few(&covered)
+    crc::of(&covered)
 }
 
 /// The content of one piece of a frame.
@@ -272,7 +272,7 @@ fn piece_crc(uuid: &DataUuid, seq: u64, fields: &[u8]) -> u32 {
     covered[..16].copy_from_slice(uuid);
     put_u64(&mut covered, 16, seq);
     covered[24..].copy_from_slice(fields);
-    crc::of_few(&covered)
+    crc::of(&covered)
 }
 
 #[cfg(test)]
