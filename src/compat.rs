@@ -19,8 +19,10 @@ pub mod driver {
 
     pub mod core {
         pub use felix_uring_engine::event_loop::{
-            bulk_queued_bytes, log_kind, shard_of, Control, LaneMsg, RebuildBudget, Settings,
+            bulk_queued_bytes, log_kind, shard_of, Control, LaneMsg, RebuildBudget,
         };
-        pub use felix_uring_server::host::{read_clock, wall_us, Core, CoreEnd, CoreParts, Launch};
+        pub use felix_uring_server::host::{
+            read_clock, wall_us, Core, CoreEnd, CoreParts, Launch, Settings,
+        };
     }
 }

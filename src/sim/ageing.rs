@@ -112,10 +112,6 @@ impl Env {
                 started_wrong,
                 is_misled: started_wrong,
             };
-            let grace = std::time::Duration::from_secs(300);
-            process.agreement.grace.get_or_init(|| grace);
-            let linger = self.replica_linger;
-            process.agreement.replica_linger.get_or_init(|| linger);
             ageing.processes.insert(at.node, process);
             self.judge
                 .count("starts_with_a_wrong_clock", started_wrong.into());

@@ -210,6 +210,8 @@ pub struct Env {
     pub(super) extreme_settings: Option<Choices>,
     /// The `replica-linger-ms` with which brokers start.
     pub(super) replica_linger: Duration,
+    /// `None` if the switches and the remaining settings keep their usual values.
+    pub(super) other_settings: Option<Choices>,
     pub plan: Plan,
     pub faults: BTreeMap<Fault, u64>,
     /// The current incarnation of each broker; `None` while it is down.

@@ -27,6 +27,7 @@ pub(crate) enum Feature {
     ReleasesWithoutRuns,
     ExtremeLinger,
     BurstAfterFaults,
+    OtherSettings,
 }
 
 impl Feature {
@@ -35,7 +36,7 @@ impl Feature {
         match self {
             Self::SharedBatches => 750,
             Self::Incidents | Self::ExtremeLinger => 400,
-            Self::UnequalCores | Self::SlowRepairs => 300,
+            Self::UnequalCores | Self::SlowRepairs | Self::OtherSettings => 300,
             Self::DamagedStretches | Self::UnequalLinks | Self::WideReads => 250,
             Self::ChangesOfCores
             | Self::AcceptedLosses

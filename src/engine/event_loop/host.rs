@@ -13,7 +13,7 @@ use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use felix_uring_protocol::machines::cache::{
     CacheLog, CompactionLimits, CompactionStep, Served, Staged,
 };
-use felix_uring_protocol::machines::group::{GroupAction, GroupLimits, Restored};
+use felix_uring_protocol::machines::group::{GroupAction, Restored};
 use felix_uring_protocol::machines::replication::follower::{
     FollowerAction, FollowerLog, FollowerRequest,
 };
@@ -139,14 +139,9 @@ pub struct Limits {
     pub housekeeping_period: Duration,
     /// How long a follower's answer lets its leader serve alone. A new leader waits a third longer.
     pub lease: Duration,
-    /// With a catalog file: how long a replica is kept after the catalog has taken it away; `None` is for ever.
-    pub delete_unassigned_after: Option<Duration>,
     pub subscriptions: SubscriptionLimits,
     /// Bytes of cache values that one core keeps in memory.
     pub cache_value_bytes: usize,
-    pub groups: GroupLimits,
-    /// The setting `group-deferred-acks`.
-    pub defers_group_acks: bool,
     pub stream_index: IndexLimits,
     /// Whether compaction may keep the versions of cache keys, which older brokers cannot read.
     pub copies_keep_versions: bool,
@@ -184,11 +179,8 @@ impl Default for Limits {
         Self {
             housekeeping_period: Duration::from_secs(1),
             lease: Duration::from_millis(1500),
-            delete_unassigned_after: None,
             subscriptions: SubscriptionLimits::default(),
             cache_value_bytes: felix_uring_protocol::limits::CACHE_VALUE_BYTES_PER_CORE,
-            groups: GroupLimits::default(),
-            defers_group_acks: false,
             stream_index: IndexLimits::default(),
             copies_keep_versions: true,
             value_compaction: CompactionLimits::VALUES,

@@ -47,7 +47,7 @@ use host::Host;
 pub use context::{shard_of, Control, CoreMessage as LaneMsg};
 pub use logs::bulk_queued_bytes;
 pub use replication::log_kind;
-pub use settings::{RebuildBudget, Settings, Setup};
+pub use settings::{CoreSettings, RebuildBudget, Setup};
 
 /// Everything that lives on one core.
 pub struct EventLoop<H: Host> {

@@ -8,6 +8,7 @@ use felix_uring_protocol::catalog::Catalog;
 use felix_uring_protocol::ids::NodeId;
 use felix_uring_protocol::machines::client_session::StreamLimits;
 use felix_uring_protocol::machines::forward::ForwardLimits;
+use felix_uring_protocol::machines::group::GroupLimits;
 use felix_uring_protocol::machines::peer::LinkLimits;
 use felix_uring_protocol::machines::replication::leader::{RebuildSlots, ShipLimits};
 use storage_uring::Retention;
@@ -21,9 +22,9 @@ const MIN_WRITE_GOAL: Duration = Duration::from_millis(100);
 /// With a longer goal, the answers of a busy follower would come too late to renew its leader's lease.
 const MAX_WRITE_GOAL: Duration = Duration::from_millis(625);
 
-/// What a core is told once, the same for all cores.
+/// Every setting that reaches a core, the same for all cores. The simulator draws from it too.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct CoreSettings {
     pub node_id: NodeId,
     pub cores: u16,
     pub client_transport: TransportSettings,
@@ -74,9 +75,78 @@ pub struct Settings {
     pub in_sync_patience: Duration,
     /// How long shards of streams keep their records.
     pub retention: Retention,
+    /// How long after a start, or after a peer fell silent, retention waits for the peers' limits and clocks.
+    pub retention_grace: Duration,
+    /// The age at which a segment is rewritten with its records sorted by log; `None` is never.
+    pub regroup_after: Option<Duration>,
+    /// With a catalog file: how long a replica is kept after the catalog has taken it away; `None` is for ever.
+    pub delete_unassigned_after: Option<Duration>,
+    /// How long records may wait before they go to a follower that no commit waits for.
+    pub replica_linger: Duration,
+    /// The part of a core's time that a busy tenant gets beside a light one; 0 leaves that to the scheduler.
+    pub busy_tenant_percent: u32,
+    pub groups: GroupLimits,
+    /// Acks of consumer groups are answered before they are stored.
+    pub defers_group_acks: bool,
+    /// A client's open QUIC streams keep working after their token has expired.
+    pub streams_outlive_tokens: bool,
 }
 
-impl Settings {
+impl CoreSettings {
+    /// A broker's defaults, as far as they bear on a request.
+    pub fn new(node_id: NodeId, cores: u16) -> Self {
+        Self {
+            node_id,
+            cores,
+            client_transport: TransportSettings::client_facing(),
+            peer_transport: TransportSettings::peer_link(),
+            link_limits: LinkLimits::default(),
+            forward_limits: Default::default(),
+            auth_timeout: Duration::from_secs(10),
+            peer_greeting_timeout: Duration::from_secs(2),
+            bulk_queued_bytes: 2 << 20,
+            peer_inbound_in_flight: 512,
+            max_peer_connections: 256,
+            max_peer_connections_per_node: 64,
+            client_in_flight_bytes: 32 << 20,
+            max_client_frame_bytes: 16 << 20,
+            max_subscriptions: 200_000,
+            client_buffered_bytes: 1 << 30,
+            client_queued_bytes: 1 << 30,
+            spin: Duration::ZERO,
+            max_client_connections: 16_384,
+            stream_limits: StreamLimits {
+                answer_timeout: Duration::from_millis(9_500),
+                ..StreamLimits::default()
+            },
+            drain_patience: Duration::from_secs(10),
+            token_cache_entries: 4096,
+            ship_limits: ShipLimits::default(),
+            rebuilds: Arc::new(RebuildBudget::new(1)),
+            suspect_after: Duration::from_secs(1),
+            in_sync_patience: Duration::from_millis(100),
+            quorum_timeout: Duration::from_secs(5),
+            retention: Default::default(),
+            retention_grace: Duration::from_secs(300),
+            regroup_after: None,
+            delete_unassigned_after: None,
+            replica_linger: Duration::from_millis(20),
+            busy_tenant_percent: 0,
+            groups: GroupLimits::default(),
+            defers_group_acks: false,
+            streams_outlive_tokens: false,
+        }
+    }
+
+    /// The switches, by their names in the configuration, which sets them through this list. So does the simulator.
+    pub fn switches(&mut self) -> impl Iterator<Item = (&'static str, &mut bool)> {
+        [
+            ("group-deferred-acks", &mut self.defers_group_acks),
+            ("streams-outlive-tokens", &mut self.streams_outlive_tokens),
+        ]
+        .into_iter()
+    }
+
     /// The replication bytes that a core may have in flight to one broker: a send window on the network, and as much
     /// again that waits for the follower's disk.
     pub(super) fn replication_window_bytes(&self) -> u64 {
@@ -114,7 +184,7 @@ impl Settings {
 /// What an event loop starts from, besides its host.
 pub struct Setup {
     pub index: u16,
-    pub settings: Arc<Settings>,
+    pub settings: Arc<CoreSettings>,
     pub catalog: Arc<Catalog>,
     pub metrics: Arc<CoreMetrics>,
     pub state: Arc<SharedState>,

@@ -15,17 +15,17 @@ use felix_uring_protocol::machines::client_session::Isolation;
 /// One for the cores of a broker.
 #[derive(Debug, Default)]
 pub struct SharedAgreement {
-    /// The setting `retention-grace-s`.
+    #[deprecated(since = "0.6.0", note = "a broker does not set it")]
     pub grace: OnceLock<Duration>,
-    /// The settings `retention-bytes` and `retention-age-s`.
+    /// The settings `retention-bytes` and `retention-age-s`, which `/status` shows.
     pub default_retention: OnceLock<Limits>,
-    /// The setting `streams-outlive-tokens`.
+    #[deprecated(since = "0.6.0", note = "a broker does not set it")]
     pub streams_outlive_tokens: OnceLock<bool>,
-    /// The setting `group-deferred-acks`.
+    #[deprecated(since = "0.6.0", note = "a broker does not set it")]
     pub defers_group_acks: OnceLock<bool>,
-    /// The setting `replica-linger-ms`.
+    #[deprecated(since = "0.6.0", note = "a broker does not set it")]
     pub replica_linger: OnceLock<Duration>,
-    /// The setting `busy-tenant-percent`.
+    #[deprecated(since = "0.6.0", note = "a broker does not set it")]
     pub busy_tenant_percent: OnceLock<u32>,
     /// The keys of identity providers. Core 0 tells it their sources.
     pub keys: Arc<KeyRing>,

@@ -25,9 +25,6 @@ pub(crate) struct MemberSettings {
     pub zone: Option<String>,
     pub weight: u8,
     pub lease: Duration,
-    pub in_sync_patience: Duration,
-    pub replica_linger: Duration,
-    pub suspect_after: Duration,
 }
 
 pub(super) fn read_member(reader: &ValueReader) -> MemberSettings {
@@ -45,9 +42,6 @@ pub(super) fn read_member(reader: &ValueReader) -> MemberSettings {
         zone: reader.text("zone"),
         weight: reader.whole("weight") as u8,
         lease: Duration::from_secs(reader.whole("catalog-lease-s")),
-        in_sync_patience: reader.ms("in-sync-patience-ms"),
-        replica_linger: reader.ms("replica-linger-ms"),
-        suspect_after: reader.ms("suspect-after-ms"),
     }
 }
 

@@ -195,18 +195,10 @@ pub struct Config {
     /// Set if `catalog` is an etcd URL.
     pub(crate) etcd: Option<crate::etcd::Settings>,
     pub(crate) member: super::etcd::MemberSettings,
-    pub(crate) groups: felix_uring_protocol::machines::group::GroupLimits,
-    /// The setting `group-deferred-acks`.
-    pub(crate) defers_group_acks: bool,
-    /// The age at which a segment is rewritten with its records sorted by log; `None` is never.
-    pub(crate) regroup_after: Option<Duration>,
-    /// With a catalog file: how long the logs of a shard no longer assigned here are kept; `None` is for ever.
-    pub(crate) delete_unassigned_after: Option<Duration>,
+    /// The settings that only the cores use. Those of the public fields are added when the cores start.
+    pub(crate) core: felix_uring_engine::event_loop::CoreSettings,
     /// Allows the broker to run more cores than it has CPUs.
     pub(crate) oversubscribe: bool,
-    /// A client's open QUIC streams keep working after their token has expired.
-    pub(crate) streams_outlive_tokens: bool,
-    pub(crate) busy_tenant_percent: u32,
     pub(crate) disk_stall: Duration,
     pub(crate) if_copied: IfCopied,
     pub(crate) admin: super::admin::AdminSettings,

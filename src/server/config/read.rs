@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use felix_uring_engine::event_loop::CoreSettings;
 use felix_uring_protocol::ids::NodeId;
 use felix_uring_protocol::machines::group::GroupLimits;
 use tracing_subscriber::filter::{EnvFilter, LevelFilter};
@@ -269,9 +270,10 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
         catalog.is_some() && etcd::url(values).is_none(),
     );
     check_logging(reader);
-    let stand_in = || NodeId::new("unset").expect("a DNS name");
+    let node_id = node_id.unwrap_or_else(|| NodeId::new("unset").expect("a DNS name"));
     let config = Config {
-        node_id: node_id.unwrap_or_else(stand_in),
+        core: read_core(reader, node_id.clone()),
+        node_id,
         data_dir: data_dirs.next().unwrap_or_default(),
         more_data_dirs: data_dirs.collect(),
         catalog: catalog.unwrap_or_default(),
@@ -289,29 +291,15 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
         },
         client: read_client(reader),
         retention_grace: Duration::from_secs(reader.whole("retention-grace-s")),
-        delete_unassigned_after: Some(Duration::from_secs(
-            reader.whole("delete-unassigned-after-s"),
-        ))
-        .filter(|it| !it.is_zero()),
-        regroup_after: Some(Duration::from_secs(reader.whole("regroup-after-s")))
-            .filter(|it| !it.is_zero()),
         tls_cert_export: reader.path("tls-cert-export"),
         etcd: etcd::read_etcd(reader, values),
         admin: super::admin::read_admin(reader),
-        defers_group_acks: reader.switch("group-deferred-acks"),
-        streams_outlive_tokens: reader.switch("streams-outlive-tokens"),
         disk_stall: reader.ms("disk-stall-ms"),
-        busy_tenant_percent: reader.whole("busy-tenant-percent") as u32,
         member: etcd::read_member(reader),
         if_copied: match reader.word("if-copied") {
             Some("detach") => IfCopied::Detach,
             Some("rejoin") => IfCopied::Rejoin,
             _ => IfCopied::Refuse,
-        },
-        groups: GroupLimits {
-            claim: reader.ms("group-visibility-timeout-ms"),
-            attempts: reader.small("group-max-attempts"),
-            ..GroupLimits::default()
         },
         values: values.clone(),
     };
@@ -320,6 +308,29 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
         has_node_id,
         has_catalog,
     }
+}
+
+fn read_core(reader: &ValueReader, node_id: NodeId) -> CoreSettings {
+    let seconds_unless_zero =
+        |name| Some(Duration::from_secs(reader.whole(name))).filter(|time| !time.is_zero());
+    let mut core = CoreSettings {
+        suspect_after: reader.ms("suspect-after-ms"),
+        in_sync_patience: reader.ms("in-sync-patience-ms"),
+        replica_linger: reader.ms("replica-linger-ms"),
+        regroup_after: seconds_unless_zero("regroup-after-s"),
+        delete_unassigned_after: seconds_unless_zero("delete-unassigned-after-s"),
+        busy_tenant_percent: reader.small("busy-tenant-percent"),
+        groups: GroupLimits {
+            claim: reader.ms("group-visibility-timeout-ms"),
+            attempts: reader.small("group-max-attempts"),
+            ..GroupLimits::default()
+        },
+        ..CoreSettings::new(node_id, 1)
+    };
+    for (name, is_on) in core.switches() {
+        *is_on = reader.switch(name);
+    }
+    core
 }
 
 fn check_logging(reader: &ValueReader) {

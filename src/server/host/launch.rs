@@ -4,9 +4,9 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::mpsc::Sender;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use felix_uring_protocol::machines::group::GroupLimits;
+use felix_uring_engine::event_loop::CoreSettings;
 use shard_executor::rt::{spawn_core, CoreHandle, CoreSpec, StartError};
 use storage_uring::{RecoveredSet, Storage, StorageConfig};
 
@@ -14,26 +14,21 @@ use super::busy::DiskBusy;
 use super::{Core, CoreEnd, CoreParts};
 
 /// What the thread of a core needs besides its [`CoreParts`].
-pub struct Launch {
+pub(crate) struct CoreThread {
     pub storage: StorageConfig,
     pub recovered: Arc<RecoveredSet>,
-    pub groups: GroupLimits,
-    /// See [`Storage::regroup_after`].
-    pub regroup_after: Option<Duration>,
-    /// With a catalog file: how long a replica is kept after the catalog has taken it away; `None` is for ever.
-    pub delete_unassigned_after: Option<Duration>,
     /// Told once whether the core has opened its storage and sockets.
     pub ready: Sender<Result<(), String>>,
     /// Told the core's index when it ends.
     pub ended: Sender<usize>,
 }
 
-impl Launch {
+impl CoreThread {
     /// Runs the core on an executor of its own.
-    pub fn spawn(
+    pub(crate) fn spawn(
         self,
         spec: CoreSpec,
-        parts: CoreParts,
+        parts: CoreParts<CoreSettings>,
     ) -> Result<CoreHandle<Result<CoreEnd, String>>, StartError> {
         let (index, ended) = (usize::from(parts.index), self.ended.clone());
         spawn_core(spec, move || async move {
@@ -48,16 +43,16 @@ impl Launch {
     #[inline(never)]
     fn boxed_run(
         self,
-        parts: CoreParts,
+        parts: CoreParts<CoreSettings>,
     ) -> Pin<Box<impl Future<Output = Result<CoreEnd, String>>>> {
         Box::pin(self.run(parts))
     }
 
-    async fn run(self, parts: CoreParts) -> Result<CoreEnd, String> {
+    async fn run(self, parts: CoreParts<CoreSettings>) -> Result<CoreEnd, String> {
         let index = parts.index;
         let opened = match Storage::open(self.storage, self.recovered).await {
             Ok(storage) => {
-                storage.regroup_after(self.regroup_after);
+                storage.regroup_after(parts.settings.regroup_after);
                 let metrics = parts.state.metrics().clone();
                 let (opened, disk) = (Instant::now(), DiskBusy::default());
                 storage.observe_commits(Box::new(move |us| {
@@ -66,16 +61,13 @@ impl Launch {
                     let now_us = opened.elapsed().as_micros() as u64;
                     health.storage_busy_us.add(disk.on_commit(now_us, us));
                 }));
-                Core::new(parts, storage).map_err(|error| format!("core {index}: {error}"))
+                Core::open(parts, storage).map_err(|error| format!("core {index}: {error}"))
             }
             Err(error) => Err(format!("core {index}: {error}")),
         };
         let _ = self
             .ready
             .send(opened.as_ref().map(drop).map_err(String::clone));
-        let mut core = opened?;
-        core.inner.cx.limits.groups = self.groups;
-        core.inner.cx.limits.delete_unassigned_after = self.delete_unassigned_after;
-        Ok(core.run().await)
+        Ok(opened?.run().await)
     }
 }

@@ -5,6 +5,7 @@ pub mod catalog_outbox;
 pub mod dial_sockets;
 mod launch;
 mod network;
+mod released;
 mod shared_cpu;
 mod storage;
 
@@ -17,7 +18,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use felix_uring_engine::event_loop::host::{Host, Limits, Mesh, CLIENT_ENDPOINT};
-use felix_uring_engine::event_loop::{Control, EventLoop, LaneMsg, Settings, Setup};
+use felix_uring_engine::event_loop::{Control, CoreSettings, EventLoop, LaneMsg, Setup};
 use felix_uring_engine::metrics::CoreMetrics;
 use felix_uring_engine::shared::SharedState;
 use felix_uring_protocol::catalog::etcd::notice::Notice;
@@ -32,8 +33,9 @@ use crate::quic::{
 };
 use crate::tls::PeerTls;
 use dial_sockets::DialSockets;
-pub use launch::Launch;
+pub(crate) use launch::CoreThread;
 use network::Quic;
+pub use released::{Launch, Settings};
 use storage::Disk;
 
 /// How long the last answers get to be acknowledged when the core stops.
@@ -49,9 +51,9 @@ pub struct CoreEnd {
 }
 
 /// Everything one core starts from. Made on the main thread, moved into the executor.
-pub struct CoreParts {
+pub struct CoreParts<S = Settings> {
     pub index: u16,
-    pub settings: Arc<Settings>,
+    pub settings: Arc<S>,
     pub catalog: Arc<Catalog>,
     pub client_tls: ServerTls,
     pub peer_tls: Arc<PeerTls>,
@@ -77,7 +79,7 @@ pub struct Core {
 
 impl Core {
     /// Builds a core on its executor, sockets and storage included.
-    pub fn new(parts: CoreParts, storage: Storage) -> Result<Self, SetupError> {
+    fn open(parts: CoreParts<CoreSettings>, storage: Storage) -> Result<Self, SetupError> {
         let settings = parts.settings;
         let mut pump = Pump::new(PumpConfig::new(parts.index, settings.cores, parts.keys))?;
         let client_transport = settings.client_transport.build()?;

@@ -1,5 +1,6 @@
 //! Starts and stops a broker, and runs its control threads: data directories, identity, catalog and signals.
 
+mod cores;
 mod data_dir;
 mod dir_writer;
 mod disk_watch;

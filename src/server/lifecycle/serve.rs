@@ -12,12 +12,13 @@ use felix_uring_engine::event_loop::Control;
 use felix_uring_engine::metrics::{CoreMetrics, MetricsHub};
 use felix_uring_protocol::catalog::Catalog;
 use felix_uring_protocol::ids::NodeId;
-use shard_executor::rt::{CoreHandle, CoreSpec};
+use shard_executor::rt::CoreHandle;
 use shard_executor::topology::{
     place, place_oversubscribed, usable_cpus, use_control_cpus, CoreRequest, Placement, Topology,
 };
-use shard_executor::{inbox, InboxSender, Mesh, StallMonitor};
+use shard_executor::{inbox, InboxSender, StallMonitor};
 
+use super::cores::{start_cores, CoreInputs, CoreResult, CoreSockets};
 use super::data_dir::DataDirWatch;
 use super::disk_watch::DiskWatch;
 use super::disks::Disks;
@@ -30,10 +31,9 @@ use super::{data_dir, secret, settings};
 use crate::admin::{AdminServer, CatalogSnapshot, DiskLayout, Guard, NodeInfo, SharedState};
 use crate::config::{Config, CoreSelection, Loaded};
 use crate::host::catalog_outbox::INBOX_CAPACITY;
-use crate::host::{CoreEnd, CoreParts, Launch};
 use crate::preflight::{self, Demand, PreflightInput};
 use crate::quic::{bind_reuseport, ServerTls};
-use crate::tls::{CertWatch, ClientTls, ExpiryWatch};
+use crate::tls::{CertWatch, ClientTls, ExpiryWatch, PeerTls};
 
 /// Why a broker did not start or did not end in order.
 #[derive(Debug, thiserror::Error)]
@@ -147,8 +147,6 @@ fn check_host(config: &Config) -> Result<(), ServeError> {
     }
 }
 
-type CoreResult = Result<CoreEnd, String>;
-
 pub(super) enum CatalogSource {
     File(Box<CatalogKeeper>),
     Etcd(Membership),
@@ -194,34 +192,21 @@ impl Broker {
         let core_count = config.executor.cores.count();
         let now = Instant::now();
         let metrics: Vec<Arc<CoreMetrics>> = (0..core_count).map(|_| Arc::default()).collect();
-        let state = SharedState::new(
-            node_info(&config, core_count),
-            MetricsHub::new(metrics.clone()),
-        );
-        state.publish_catalog(catalog_snapshot(&catalog.catalog, &config.node_id, 1));
-        let admin_tls = (config.admin)
-            .load_tls(Some(&peer_tls), crate::host::wall_s())
-            .map_err(|faults| ServeError::Start(format!("admin-cert: {}", faults[0])))?;
-        let guard = Guard::new(
-            admin_tls.as_ref().map(|it| Arc::clone(it.without_alpn())),
-            config.admin.token_file.clone(),
-        );
-        let admin = AdminServer::start_guarded(config.admin_listen, Arc::clone(&state), guard)
-            .map_err(|error| {
-                start_error(
-                    &format!("cannot listen on admin-listen {}", config.admin_listen),
-                    &error,
-                )
-            })?;
+        let state = shared_state(&config, &catalog.catalog, &metrics);
+        // First, so that operators can watch a long recovery.
+        let (admin, admin_watch) = start_admin(&config, &peer_tls, &state)?;
+
+        // A wrong CPU or a taken port is reported before the logs are read.
         let placement = placement(&config)?;
         state.cpus.get_or_init(|| placement.data.clone());
-        let mut sockets = bind(&config)?;
+        let sockets = bind(&config)?;
         let keys = secret::load_or_create(&config.data_dir).map_err(|error| {
             start_error(
                 "cannot read or write the QUIC secret in the data directory",
                 &error,
             )
         })?;
+
         let recovered = recover(&config, core_count, &state)?;
         disks.copy_meta()?;
         let origin = origin::admit(&config, &catalog.catalog)?;
@@ -230,6 +215,8 @@ impl Broker {
         if let Err(error) = use_control_cpus(&placement.control) {
             tracing::warn!(%error, "control threads stay unpinned");
         }
+
+        // The catalog comes after recovery, because it is judged by the generations that the logs have accepted.
         let (senders, inboxes): (Vec<_>, Vec<_>) =
             (0..core_count).map(|_| inbox(INBOX_CAPACITY)).unzip();
         let (catalog, in_force) = if let Some(etcd) = &config.etcd {
@@ -246,93 +233,28 @@ impl Broker {
         origin.store(&config.data_dir);
         super::key_fetcher::start(&state, &in_force, &config.data_dir)
             .map_err(|error| start_error("cannot start the key fetcher", &error))?;
-        (state.agreement.streams_outlive_tokens).get_or_init(|| config.streams_outlive_tokens);
-        (state.agreement.defers_group_acks).get_or_init(|| config.defers_group_acks);
-        (state.agreement.replica_linger).get_or_init(|| config.member.replica_linger);
-        (state.agreement.busy_tenant_percent).get_or_init(|| config.busy_tenant_percent);
-        let settings = Arc::new(settings::core_settings(&config));
-        let peer_tls = Arc::new(peer_tls);
-        let server_tls = match config.client.require_alpn {
-            true => ServerTls::Strict(Arc::clone(client_tls.with_alpn())),
-            false => ServerTls::AlpnOptional {
-                with_alpn: Arc::clone(client_tls.with_alpn()),
-                without_alpn: Arc::clone(client_tls.without_alpn()),
-            },
-        };
+
         export_certificate(&config, &client_tls)?;
-        let (ended_tx, ended) = mpsc::channel();
-        let (cut_tx, cut) = mpsc::channel();
-        let (ready_tx, ready) = mpsc::channel();
-        let mut cores = Vec::with_capacity(core_count);
-        let dial_from = SocketAddr::new(config.internal_listen.ip(), 0);
-        for (index, (port, inbox)) in Mesh::new(core_count, config.executor.lane_capacity)
-            .into_iter()
-            .zip(inboxes)
-            .enumerate()
-        {
-            let (client_socket, internal_socket) = sockets.remove(0);
-            let parts = CoreParts {
-                index: index as u16,
-                settings: Arc::clone(&settings),
-                catalog: Arc::clone(&in_force),
-                client_tls: server_tls.clone(),
-                peer_tls: Arc::clone(&peer_tls),
-                keys: keys.clone(),
-                client_socket,
-                internal_socket,
-                dial_from,
-                port,
-                inbox,
-                metrics: Arc::clone(&metrics[index]),
-                state: Arc::clone(&state),
-                cut: cut_tx.clone(),
-            };
-            let spec = CoreSpec {
-                cpu: placement.data.get(index).copied(),
-                ring_depth: config.executor.queue_depth as usize,
-                preempt_ms: config.executor.preempt.as_millis() as u64,
-                ..CoreSpec::new(index)
-            };
-            let launch = Launch {
-                storage: settings::storage_config(&config, index as u16),
-                recovered: Arc::clone(&recovered),
-                groups: config.groups,
-                regroup_after: config.regroup_after,
-                delete_unassigned_after: config.delete_unassigned_after,
-                ready: ready_tx.clone(),
-                ended: ended_tx.clone(),
-            };
-            let core = launch
-                .spawn(spec, parts)
-                .map_err(|error| ServeError::Start(error.to_string()))?;
-            cores.push(core);
-        }
-        for _ in 0..core_count {
-            let ended = |_| Err("a core ended before it was ready".to_owned());
-            let outcome = ready.recv().unwrap_or_else(ended);
-            outcome.map_err(ServeError::Start)?;
-        }
+        let peer_tls = Arc::new(peer_tls);
+        let inputs = CoreInputs {
+            placement,
+            sockets,
+            keys,
+            recovered,
+            catalog: in_force,
+            inboxes,
+            client_tls: server_tls(&config, &client_tls),
+            peer_tls: Arc::clone(&peer_tls),
+            metrics,
+        };
+        let cores = start_cores(&config, &state, inputs)?;
         // The cores have entered their directories in it.
         disks.copy_meta()?;
         if let CatalogSource::Etcd(membership) = &catalog {
             membership.serve();
         }
-        let watched = cores
-            .iter()
-            .map(|core| (core.core_index(), core.heartbeat()))
-            .collect();
-        let counted = metrics.clone();
-        let stalls = StallMonitor::start(config.executor.stall, watched, move |event| {
-            if let shard_executor::stall::StallEvent::Stalled { core, .. } = event {
-                counted[core].stalls.add_shared(1);
-            }
-        })
-        .map_err(|error| start_error("cannot start the stall monitor", &error))?;
-        let admin_watch = admin_tls.and_then(|it| it.watch(now));
-        let certificates = [peer_tls.watch(now), client_tls.watch(now), admin_watch]
-            .into_iter()
-            .flatten()
-            .collect();
+
+        let certificates = [peer_tls.watch(now), client_tls.watch(now), admin_watch];
         let resolver = Resolver::start(config.node_id.clone())
             .map_err(|error| start_error("cannot start the resolver", &error))?;
         let disk_watch = DiskWatch::start(&state, &senders, config.disk_stall)
@@ -346,13 +268,13 @@ impl Broker {
             shutdown_deadline: config.shutdown_deadline,
             state,
             admin,
-            cores,
+            cores: cores.threads,
             senders,
-            ended,
-            cut,
-            stalls,
+            ended: cores.ended,
+            cut: cores.cut,
+            stalls: cores.stalls,
             catalog,
-            certificates,
+            certificates: certificates.into_iter().flatten().collect(),
             data_dirs,
             _disk_watch: disk_watch,
             resolver,
@@ -362,16 +284,58 @@ impl Broker {
     }
 }
 
+/// What the cores and the admin port share.
+fn shared_state(
+    config: &Config,
+    catalog: &Catalog,
+    metrics: &[Arc<CoreMetrics>],
+) -> Arc<SharedState> {
+    let state = SharedState::new(
+        node_info(config, metrics.len()),
+        MetricsHub::new(metrics.to_vec()),
+    );
+    state.publish_catalog(catalog_snapshot(catalog, &config.node_id, 1));
+    let shown_retention = &state.agreement.default_retention;
+    shown_retention.get_or_init(|| super::identity::default_retention(config));
+    state
+}
+
+/// Also returns the watch on the admin port's certificate, if it has one.
+fn start_admin(
+    config: &Config,
+    peer_tls: &PeerTls,
+    state: &Arc<SharedState>,
+) -> Result<(AdminServer, Option<CertWatch>), ServeError> {
+    let tls = (config.admin)
+        .load_tls(Some(peer_tls), crate::host::wall_s())
+        .map_err(|faults| ServeError::Start(format!("admin-cert: {}", faults[0])))?;
+    let guard = Guard::new(
+        tls.as_ref().map(|tls| Arc::clone(tls.without_alpn())),
+        config.admin.token_file.clone(),
+    );
+    let address = config.admin_listen;
+    let admin = AdminServer::start_guarded(address, Arc::clone(state), guard).map_err(|error| {
+        start_error(&format!("cannot listen on admin-listen {address}"), &error)
+    })?;
+    Ok((admin, tls.and_then(|tls| tls.watch(Instant::now()))))
+}
+
+fn server_tls(config: &Config, tls: &ClientTls) -> ServerTls {
+    let with_alpn = Arc::clone(tls.with_alpn());
+    if config.client.require_alpn {
+        return ServerTls::Strict(with_alpn);
+    }
+    ServerTls::AlpnOptional {
+        with_alpn,
+        without_alpn: Arc::clone(tls.without_alpn()),
+    }
+}
+
 fn watch_dirs(
     config: &Config,
     disks: &Disks,
     state: &SharedState,
 ) -> Result<Vec<WatchedDir>, ServeError> {
-    state.agreement.grace.get_or_init(|| config.retention_grace);
-    state
-        .agreement
-        .default_retention
-        .get_or_init(|| super::identity::default_retention(config));
     let layout = state.disks.get_or_init(|| DiskLayout {
         dirs: disks.layout(config.executor.cores.count()),
         min_free_bytes: config.storage.reserve_bytes + config.storage.segment_bytes,
@@ -430,8 +394,6 @@ fn placement(config: &Config) -> Result<Placement, ServeError> {
     place(&core_request(&config.executor.cores), &topology, &allowed)
         .map_err(|error| ServeError::HostUnfit(error.to_string()))
 }
-
-type CoreSockets = (std::net::UdpSocket, std::net::UdpSocket);
 
 fn bind(config: &Config) -> Result<Vec<CoreSockets>, ServeError> {
     let cores = config.executor.cores.count() as u16;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_engine::event_loop::{bulk_queued_bytes, RebuildBudget, Settings};
+use felix_uring_engine::event_loop::{bulk_queued_bytes, CoreSettings, RebuildBudget};
 use felix_uring_protocol::catalog::MAX_SHARDS;
 use felix_uring_protocol::limits::{FOLLOWER_OWED_ANSWERS, MAX_CLIENT_FRAME_BYTES};
 use felix_uring_protocol::machines::backoff::BackoffLimits;
@@ -55,12 +55,12 @@ impl CoreShare {
     }
 }
 
-pub(super) fn core_settings(config: &Config) -> Settings {
+pub(super) fn core_settings(config: &Config) -> CoreSettings {
     let peer = &config.peer;
     let client = &config.client;
     let cores = u16::try_from(config.executor.cores.count()).unwrap_or(u16::MAX);
     let share = CoreShare::new(client, cores.into());
-    Settings {
+    CoreSettings {
         node_id: config.node_id.clone(),
         cores,
         client_transport: TransportSettings {
@@ -126,14 +126,14 @@ pub(super) fn core_settings(config: &Config) -> Settings {
         token_cache_entries: client.token_cache_entries,
         ship_limits: ship_limits(peer.send_window_bytes),
         rebuilds: Arc::new(RebuildBudget::new(peer.rebuilds_at_once)),
-        suspect_after: config.member.suspect_after,
-        in_sync_patience: config.member.in_sync_patience,
         quorum_timeout: client.quorum_timeout,
         retention: Retention {
             bytes: config.storage.retention_bytes,
             age_us: u64::try_from(config.storage.retention_age.as_micros()).unwrap_or(u64::MAX),
             ..Retention::default()
         },
+        retention_grace: config.retention_grace,
+        ..config.core.clone()
     }
 }
 
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
     use crate::config::ServeArgs;
 
-    fn settings(flags: &[(&str, &str)]) -> Settings {
+    fn settings(flags: &[(&str, &str)]) -> CoreSettings {
         let mut args = ServeArgs::default();
         for (name, value) in flags {
             assert!(args.set(name, *value));

@@ -35,7 +35,7 @@ use host::{Io, SimHost};
 pub(crate) use clients::{auth_frame, publish_batch, scoped};
 pub use input::{CoreInput, GroupLife, LaneMsg, MemberMsg, ServeRefusal, Work};
 pub use settings::GROUP_LIMITS;
-pub(crate) use settings::{default_settings, DEFAULT_LINGER, MAX_LINGER};
+pub(crate) use settings::{DEFAULT_LINGER, MAX_LINGER};
 pub use views::{logs_of_shard, stream_of, ReaderAnswer};
 
 /// Capacity of a cross-core queue once the simulator has stopped injecting faults.
@@ -257,6 +257,15 @@ impl Core {
         self.io.borrow_mut().wall_us = env.wall_us(self.at.node);
         let mut settings = settings::settings(node, self.cores, &mut choices);
         settings.retention.age_us = env.default_age_us(self.at.node);
+        settings.replica_linger = env.replica_linger;
+        if let Some(choices) = &env.other_settings {
+            // All brokers get the same.
+            settings::draw_others(&mut settings, &mut choices.clone());
+            env.judge.count(
+                "starts_with_deferred_acks",
+                settings.defers_group_acks.into(),
+            );
+        }
         if env.tenancy.has_wide_limits {
             settings::widen(&mut settings);
         }

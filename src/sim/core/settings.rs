@@ -4,11 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_engine::event_loop::host::Limits;
-use felix_uring_engine::event_loop::{RebuildBudget, Settings};
-use felix_uring_engine::transport::TransportSettings;
+use felix_uring_engine::event_loop::{CoreSettings, RebuildBudget};
 use felix_uring_protocol::ids::NodeId;
 use felix_uring_protocol::machines::cache::CompactionLimits;
-use felix_uring_protocol::machines::client_session::StreamLimits;
 use felix_uring_protocol::machines::group::GroupLimits;
 use felix_uring_protocol::machines::peer::LinkLimits;
 use felix_uring_protocol::machines::replication::leader::ShipLimits;
@@ -72,7 +70,6 @@ pub(super) fn limits(
             held_back_batch_bytes: 15,
         },
         cache_value_bytes: *choices.pick(&[12, 1 << 20]),
-        groups: GROUP_LIMITS,
         value_compaction: COMPACTION,
         counter_compaction: COMPACTION,
         expire_quantum: 2,
@@ -83,7 +80,7 @@ pub(super) fn limits(
 }
 
 /// Lifts the limits that would hold a flood back before it has used up a core's time.
-pub(super) fn widen(settings: &mut Settings) {
+pub(super) fn widen(settings: &mut CoreSettings) {
     settings.link_limits = LinkLimits::default();
     settings.ship_limits = ShipLimits::default();
     settings.peer_inbound_in_flight = 1024;
@@ -95,7 +92,7 @@ pub(super) fn widen(settings: &mut Settings) {
 const SCALE: usize = 64;
 
 /// Sets a broker's default timeouts, and its default sizes divided by `SCALE`.
-pub(super) fn scale(settings: &mut Settings, limits: &mut Limits) {
+pub(super) fn scale(settings: &mut CoreSettings, limits: &mut Limits) {
     widen(settings);
     settings.quorum_timeout = Duration::from_secs(5);
     settings.bulk_queued_bytes = (2 << 20) / SCALE;
@@ -111,7 +108,7 @@ pub(super) fn scale(settings: &mut Settings, limits: &mut Limits) {
 }
 
 /// Replaces a few settings with values from the whole range that `serve` accepts.
-pub(super) fn draw_extremes(settings: &mut Settings, choices: &mut Choices) {
+pub(super) fn draw_extremes(settings: &mut CoreSettings, choices: &mut Choices) {
     const MINUTE_MS: u64 = 60_000;
     let time = |choices: &mut Choices, low, high| Duration::from_millis(choices.across(low, high));
     for _ in 0..3 {
@@ -136,45 +133,37 @@ pub(super) fn draw_extremes(settings: &mut Settings, choices: &mut Choices) {
     }
 }
 
-/// A real broker's defaults, as far as they bear on a request.
-pub(crate) fn default_settings(node_id: NodeId, cores: usize) -> Settings {
-    Settings {
-        node_id,
-        cores: cores as u16,
-        client_transport: TransportSettings::client_facing(),
-        peer_transport: TransportSettings::peer_link(),
-        link_limits: LinkLimits::default(),
-        forward_limits: Default::default(),
-        auth_timeout: Duration::from_secs(10),
-        peer_greeting_timeout: Duration::from_secs(2),
-        bulk_queued_bytes: 2 << 20,
-        peer_inbound_in_flight: 512,
-        max_peer_connections: 256,
-        max_peer_connections_per_node: 64,
-        client_in_flight_bytes: 32 << 20,
-        max_client_frame_bytes: 16 << 20,
-        max_subscriptions: 200_000,
-        client_buffered_bytes: 1 << 30,
-        client_queued_bytes: 1 << 30,
-        spin: Duration::ZERO,
-        max_client_connections: 16_384,
-        stream_limits: StreamLimits {
-            answer_timeout: Duration::from_millis(9_500),
-            ..StreamLimits::default()
-        },
-        drain_patience: Duration::from_secs(10),
-        token_cache_entries: 4096,
-        ship_limits: ShipLimits::default(),
-        rebuilds: Arc::new(RebuildBudget::new(1)),
-        suspect_after: Duration::from_secs(1),
-        in_sync_patience: Duration::from_millis(100),
-        quorum_timeout: Duration::from_secs(5),
-        retention: Default::default(),
+/// Draws the switches, and the settings that [`draw_extremes`] leaves alone, as far as a cluster still works with them.
+pub(super) fn draw_others(settings: &mut CoreSettings, choices: &mut Choices) {
+    for (_, is_on) in settings.switches() {
+        *is_on = choices.chance(500);
     }
+    let mut time = |low_ms, high_ms| Duration::from_millis(choices.across(low_ms, high_ms));
+    settings.link_limits.connect_timeout = time(500, 5_000);
+    settings.link_limits.backoff.base = time(1, 500);
+    settings.link_limits.backoff.max = time(500, 5_000);
+    settings.link_limits.backoff.refused_base = time(1_000, 15_000);
+    settings.peer_greeting_timeout = settings.link_limits.connect_timeout;
+    settings.auth_timeout = time(100, 300_000);
+    settings.stream_limits.answer_timeout = time(2_000, 9_500);
+    settings.drain_patience = time(100, 600_000);
+    settings.groups.claim = time(100, 2_000);
+    // A shorter time lets a wrong clock delete records, as the manual warns.
+    settings.retention_grace = time(300_000, 86_400_000);
+    settings.delete_unassigned_after = Some(time(20_000, 600_000));
+    settings.groups.attempts = choices.between(1, GROUP_LIMITS.attempts.into()) as u32;
+    settings.busy_tenant_percent = choices.between(0, 100) as u32;
+    settings.link_limits.in_flight_bytes = choices.across(1 << 20, 16 << 30);
+    settings.max_peer_connections_per_node = choices.across(16, 65_536) as usize;
+    settings.max_subscriptions = choices.across(64, 10_000_000) as usize;
+    settings.max_client_frame_bytes = choices.across(64 << 10, 1 << 20) as u32;
+    settings.client_buffered_bytes = choices.across(1 << 20, 1 << 40) as usize;
+    settings.retention.bytes = choices.across(1 << 20, 1 << 40);
+    settings.rebuilds = Arc::new(RebuildBudget::new(choices.across(1, 1024) as usize));
 }
 
-pub(super) fn settings(node_id: NodeId, cores: usize, choices: &mut Choices) -> Settings {
-    Settings {
+pub(super) fn settings(node_id: NodeId, cores: usize, choices: &mut Choices) -> CoreSettings {
+    CoreSettings {
         link_limits: LinkLimits {
             in_flight: super::NARROW_IN_FLIGHT,
             request_timeout: Duration::from_millis(*choices.pick(&[500, 5_000])),
@@ -194,6 +183,7 @@ pub(super) fn settings(node_id: NodeId, cores: usize, choices: &mut Choices) -> 
             ..ShipLimits::default()
         },
         quorum_timeout: Duration::from_millis(*choices.pick(&[1_000, 5_000])),
-        ..default_settings(node_id, cores)
+        groups: GROUP_LIMITS,
+        ..CoreSettings::new(node_id, cores as u16)
     }
 }

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use felix_uring_engine::event_loop::host::{Host, CLIENT_ENDPOINT};
-use felix_uring_engine::event_loop::{Control, EventLoop, Setup};
+use felix_uring_engine::event_loop::{Control, CoreSettings, EventLoop, Setup};
 use felix_uring_engine::metrics::MetricsHub;
 use felix_uring_engine::shared::{NodeInfo, SharedAgreement, SharedState};
 use felix_uring_engine::transport::{ConnId, EndpointId, Side, StreamId};
@@ -23,7 +23,6 @@ use super::host::{Clock, ProfileHost};
 use super::members::{Members, Update};
 use super::{Input, Scene, Turn, MAX_STEPS};
 use crate::catalog::{draft_node, draft_tenant, shard_id};
-use crate::core::{default_settings, DEFAULT_LINGER};
 use crate::random::Choices;
 
 const BROKERS: usize = 3;
@@ -75,10 +74,9 @@ impl Broker {
     fn start(node: usize, scene: &Scene, catalog: &Arc<Catalog>, clock: &Clock) -> Self {
         let cores = scene.cores;
         let id = catalog.nodes()[node].node_id.clone();
-        let settings = Arc::new(default_settings(id.clone(), cores));
+        let settings = Arc::new(CoreSettings::new(id.clone(), cores as u16));
         let state = SharedState::new(NodeInfo::default(), MetricsHub::new(Vec::new()));
         let agreement = Arc::<SharedAgreement>::default();
-        agreement.replica_linger.get_or_init(|| DEFAULT_LINGER);
         let serial = Rc::default();
         let epoch = Instant::now();
         let start = |index: u16| {

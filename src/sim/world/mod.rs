@@ -137,6 +137,7 @@ impl World {
         // An overload is judged by the default settings.
         if !world.env.tenancy.has_scaled_limits {
             world.env.extreme_settings = Feature::ExtremeSettings.choices(seed);
+            world.env.other_settings = Feature::OtherSettings.choices(seed);
         }
         if let Some(mut choices) = Feature::ExtremeLinger.choices(seed) {
             world.env.replica_linger = *choices.pick(&[Duration::ZERO, MAX_LINGER]);
@@ -183,6 +184,7 @@ impl World {
             wiretap: Default::default(),
             has_checkpoints: false,
             extreme_settings: None,
+            other_settings: None,
             replica_linger: DEFAULT_LINGER,
             habits: Default::default(),
             tenancy: Tenancy::new(seed),

@@ -37,7 +37,7 @@ impl<H: Host> EventLoop<H> {
         let (cx, unassigned) = (&mut self.cx, &mut self.reused.unassigned);
         let grace = match cx.is_on_etcd() {
             true => Some(GRACE_ON_ETCD),
-            false => cx.limits.delete_unassigned_after,
+            false => cx.settings.delete_unassigned_after,
         };
         let Some(grace) = grace else { return };
         if !std::mem::replace(&mut unassigned.is_current, true) {

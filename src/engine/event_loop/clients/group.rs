@@ -188,7 +188,7 @@ impl<H: Host> Stream<'_, H> {
     }
 
     pub(super) fn answer_group_defaults(&mut self, request_id: u64) {
-        let visibility_ms = self.cx.limits.groups.claim.as_millis() as u64;
+        let visibility_ms = self.cx.settings.groups.claim.as_millis() as u64;
         self.answer_later(&GroupDefaultsView::new(visibility_ms, request_id));
     }
 
@@ -314,7 +314,7 @@ fn wait_left(cx: &Context<impl Host>, request: &ClientGroup) -> Duration {
     let GroupWork::Op(GroupOp::Poll(poll)) = &request.op else {
         return Duration::ZERO;
     };
-    let wait = poll.wait.min(cx.limits.groups.longest_wait);
+    let wait = poll.wait.min(cx.settings.groups.longest_wait);
     wait.saturating_sub(cx.now - request.taken_at)
 }
 

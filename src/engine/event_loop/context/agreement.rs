@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use felix_uring_protocol::machines::agreement::{Agreement, Time};
 use felix_uring_protocol::machines::client_session::Isolation;
@@ -39,10 +39,6 @@ impl Agreed {
             },
             now: MonoTime::ZERO,
         }
-    }
-
-    pub(crate) fn grace(&self) -> Duration {
-        self.shared.grace.get().copied().unwrap_or_default()
     }
 
     pub(crate) fn isolation(&self) -> Option<Isolation> {

@@ -24,7 +24,7 @@ mod waiter;
 mod writes;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use felix_uring_protocol::auth::Verifier;
 use felix_uring_protocol::catalog::{Catalog, Consistency, NodeIdx, RouteTable};
@@ -32,7 +32,7 @@ use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_protocol::machines::MonoTime;
 
 use super::host::{Host, Limits};
-use super::settings::{Settings, Setup};
+use super::settings::{CoreSettings, Setup};
 use crate::metrics::CoreMetrics;
 use crate::shared::{SharedState, WriteCounts};
 use crate::transport::{ConnId, StreamId};
@@ -64,10 +64,8 @@ pub struct Context<H: Host> {
 
     pub index: u16,
     pub me: NodeId,
-    pub settings: Arc<Settings>,
+    pub settings: Arc<CoreSettings>,
     pub limits: Limits,
-    /// The setting `replica-linger-ms`.
-    pub(crate) replica_linger: Duration,
     pub routes: Arc<RouteTable>,
     /// Rises with each new `routes`, so that what was looked up in them can be kept until then.
     pub(crate) routes_version: u64,
@@ -120,11 +118,7 @@ impl<H: Host> Context<H> {
         port: H::Mesh,
     ) -> Self {
         let (settings, now) = (setup.settings, host.now());
-        let outlive = setup.agreement.streams_outlive_tokens.get() == Some(&true);
-        let busy_percent = setup.agreement.busy_tenant_percent.get().copied();
-        let replica_linger = setup.agreement.replica_linger.get().copied();
-        let mut limits = host.limits();
-        limits.defers_group_acks |= setup.agreement.defers_group_acks.get() == Some(&true);
+        let limits = host.limits();
         let routes = setup
             .state
             .routing
@@ -134,12 +128,11 @@ impl<H: Host> Context<H> {
             index: setup.index,
             me: settings.node_id.clone(),
             limits,
-            replica_linger: replica_linger.unwrap_or_default(),
             node_ids: unshared_node_ids(routes.catalog()),
             routes: Arc::new(routes),
             routes_version: 0,
             verifier: Verifier::new(&setup.catalog, settings.token_cache_entries)
-                .with_streams_outliving_tokens(outlive)
+                .with_streams_outliving_tokens(settings.streams_outlive_tokens)
                 .with_key_ring(Arc::clone(&setup.agreement.keys)),
             metrics: setup.metrics,
             write_counts: pace.map(|it| Arc::clone(&it.writes)).unwrap_or_default(),
@@ -157,12 +150,12 @@ impl<H: Host> Context<H> {
             read_again: Vec::new(),
             answers: answers::Answers::default(),
             disk_reads: disk_reads::DiskReads::default(),
-            tenants: tenants::Tenants::of(&setup.catalog, busy_percent),
+            tenants: tenants::Tenants::of(&setup.catalog, settings.busy_tenant_percent),
             exchange: exchange::Exchange::new(settings.cores),
             floors: floors::Floors::default(),
             held: held::Held::default(),
             io: storage::LogIo::default(),
-            writes: writes::Writes::new(host.limits().first_window_bytes),
+            writes: writes::Writes::new(limits.first_window_bytes),
             settings,
             host,
             pump,

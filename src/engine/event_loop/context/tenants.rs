@@ -31,13 +31,13 @@ pub(super) struct Tenants {
 }
 
 impl Tenants {
-    pub(super) fn of(catalog: &Catalog, busy_percent: Option<u32>) -> Self {
+    pub(super) fn of(catalog: &Catalog, busy_percent: u32) -> Self {
         let mut tenants = Self {
             numbers: NameMap::default(),
             names: Vec::new(),
             last: Cell::new(0),
             are_several: false,
-            scheduler: Scheduler::new(busy_percent.unwrap_or(0)),
+            scheduler: Scheduler::new(busy_percent),
             is_disk_stalled: false,
             deferred: Queues::default(),
             deferred_reads: Queues::default(),

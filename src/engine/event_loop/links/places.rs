@@ -8,7 +8,7 @@ use super::{LinkId, Links};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
 use crate::event_loop::replication::FRAME_COST_BYTES;
-use crate::event_loop::settings::Settings;
+use crate::event_loop::settings::CoreSettings;
 
 /// Places for surveys, fences, probes and markers, and for the reads from the disk that end when the window is full.
 const OTHER_REQUESTS: usize = 512;
@@ -27,7 +27,7 @@ pub(crate) struct LinkPlace {
 }
 
 /// The limits of a link for requests of all kinds.
-pub(super) fn with_own_requests(settings: &Settings) -> LinkLimits {
+pub(super) fn with_own_requests(settings: &CoreSettings) -> LinkLimits {
     let (limits, window) = (settings.link_limits, settings.replication_window_bytes());
     LinkLimits {
         in_flight: limits.in_flight + (window / FRAME_COST_BYTES) as usize + OTHER_REQUESTS,

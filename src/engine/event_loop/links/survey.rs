@@ -33,7 +33,7 @@ impl Links {
             return;
         }
         let surveyor = self.surveyor.get_or_insert_with(|| Surveyor {
-            machine: Survey::new(cx.agreed.latest.time.clone(), cx.agreed.grace()),
+            machine: Survey::new(cx.agreed.latest.time.clone(), cx.settings.retention_grace),
             routes: None,
             concerns: Vec::new(),
             is_delayed: false,

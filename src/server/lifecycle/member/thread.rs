@@ -47,7 +47,7 @@ pub(super) fn member(config: &Config, storage: Id, remembered: Option<Remembered
         node: Node::default(),
         started_s: wall_s(),
         lease: config.member.lease,
-        confirm_after: config.member.suspect_after / 2,
+        confirm_after: config.core.suspect_after / 2,
         source: config.catalog.clone(),
     };
     Member::new(

@@ -257,7 +257,7 @@ impl Leader {
             Ok(mut machine) => {
                 machine.guard_discards();
                 machine.on_fault(self.fault.clone());
-                if !cx.replica_linger.is_zero() {
+                if !cx.settings.replica_linger.is_zero() {
                     machine.allow_linger();
                 }
                 led.machine = Some(machine);

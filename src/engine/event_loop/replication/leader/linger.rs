@@ -21,7 +21,7 @@ const MAX_LINGERING_BYTES: u64 = MAX_SHARED_BATCH_BYTES * 7 / 8;
 /// A stalled in-sync replica shows only when another follower has outrun it, so that one must get its records within
 /// the patience.
 fn linger_time<H: Host>(cx: &Context<H>) -> Duration {
-    cx.replica_linger.min(cx.settings.in_sync_patience)
+    cx.settings.replica_linger.min(cx.settings.in_sync_patience)
 }
 
 /// Call it when the main log has grown.
