@@ -153,3 +153,19 @@ fn assert_few(counts: &[(&str, u32)]) {
     let is_few = |(_, count): &(&str, u32)| (1..=MAX_ROUND_TRIPS).contains(count);
     assert!(counts.iter().all(is_few), "{counts:?}");
 }
+
+#[test]
+fn a_key_beside_a_shard_draws_one_warning() {
+    let brokers = start(1);
+    let both = json!({"shard": 1, "key": "ann", "payload": ""});
+    let path = brokers.cluster.dir().join("input");
+    fs::write(&path, format!("{{\"payload\": \"\"}}\n{both}\n{both}\n")).unwrap();
+    let addr = brokers.cluster.node(0).client_addr();
+    let mut command = shell(&brokers, addr, "publish --from-json");
+    let ran = run(command.stdin(fs::File::open(path).unwrap()), PATIENCE);
+    assert!(
+        ran.code() == 0 && ran.stderr.contains("line 2 has both"),
+        "{ran:?}"
+    );
+    assert_eq!(ran.stderr.matches("warning").count(), 1, "{ran:?}");
+}

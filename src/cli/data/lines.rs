@@ -59,6 +59,8 @@ pub(super) struct Splitter {
     pub shards: u32,
     pub routing: Routing,
     pub lines_done: u64,
+    /// The first line whose key was ignored for its shard.
+    pub ignored_key_line: Option<u64>,
 }
 
 /// Adds ascending line numbers to a list of ranges.
@@ -182,7 +184,9 @@ impl Splitter {
         let line = &*record.payload;
         match &self.keys {
             Keys::OfShards(keys) => Some(match &record.destination {
-                Destination::Shard(shard) => &keys[*shard as usize % keys.len()],
+                Destination::Shard(shard) | Destination::ShardBesideKey(shard) => {
+                    &keys[*shard as usize % keys.len()]
+                }
                 Destination::Key(key) => key,
             }),
             Keys::Fixed(key) => key.as_deref(),
@@ -195,7 +199,22 @@ impl Splitter {
         }
     }
 
+    fn note_ignored_key(&mut self, records: &[Option<Line>]) {
+        if self.ignored_key_line.is_some() || !matches!(self.keys, Keys::OfShards(_)) {
+            return;
+        }
+        let has_both = |line: &Line| matches!(line.destination, Destination::ShardBesideKey(_));
+        let index = records
+            .iter()
+            .position(|record| record.as_ref().is_some_and(has_both));
+        self.ignored_key_line = index.map(|index| self.lines_done + 1 + index as u64);
+        if let Some(number) = self.ignored_key_line {
+            eprintln!("warning: line {number} has both `shard` and `key`; such lines go to their shard, so remove `shard` to route them by key");
+        }
+    }
+
     fn sort(&mut self, records: &[Option<Line>]) -> Result<Vec<Batch>, String> {
+        self.note_ignored_key(records);
         let mut by_shard = BTreeMap::new();
         for (number, record) in (self.lines_done + 1..).zip(records) {
             let Some(record) = record else { continue };
@@ -244,6 +263,7 @@ mod tests {
             shards,
             routing,
             lines_done: 0,
+            ignored_key_line: None,
         };
         let mut input = std::io::BufReader::with_capacity(capacity, text.as_bytes());
         let mut found = Vec::new();
@@ -294,7 +314,7 @@ mod tests {
         #[test]
         fn every_line_keeps_its_number_and_shard_however_reads_cut_it(text in "[ab,\r\n]{0,60}", capacity in 1..20usize) {
             let (shards, routing) = (3, Routing::Modulo);
-            let mut splitter = Splitter { keys: Keys::Before(b",".into()), is_json: false, shards, routing, lines_done: 0 };
+            let mut splitter = Splitter { keys: Keys::Before(b",".into()), is_json: false, shards, routing, lines_done: 0, ignored_key_line: None };
             let mut input = std::io::BufReader::with_capacity(capacity, text.as_bytes());
             let mut found = Vec::new();
             while let batches @ [_, ..] = &splitter.read(&mut input).unwrap()[..] {

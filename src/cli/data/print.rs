@@ -49,6 +49,8 @@ struct JsonInput {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Destination {
     Shard(u32),
+    /// The line has a key too, which decides nothing.
+    ShardBesideKey(u32),
     Key(Vec<u8>),
 }
 
@@ -63,7 +65,8 @@ pub(super) fn parse_json(line: &[u8]) -> Result<Option<(Destination, Vec<u8>)>, 
         .map_err(|error| error.to_string().replace("at line 1 ", "at "))?;
     // A key goes before a partition, so that the record joins those that are published with its key later.
     let destination = match (input.shard, input.key) {
-        (Some(shard), _) => Destination::Shard(shard),
+        (Some(shard), None) => Destination::Shard(shard),
+        (Some(shard), Some(_)) => Destination::ShardBesideKey(shard),
         (None, Some(Value::String(key))) => Destination::Key(key.into()),
         (None, Some(Value::Number(key))) => Destination::Key(key.to_string().into()),
         (None, Some(_)) => return Err("its key is neither text nor a number".into()),

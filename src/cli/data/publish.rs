@@ -155,6 +155,7 @@ impl Publish {
             shards,
             routing,
             lines_done: 0,
+            ignored_key_line: None,
         };
         let (sender, input) = mpsc::channel(1);
         if let Some(path) = &self.file {
