@@ -194,7 +194,7 @@ impl Broker {
         let metrics: Vec<Arc<CoreMetrics>> = (0..core_count).map(|_| Arc::default()).collect();
         let state = shared_state(&config, &catalog.catalog, &metrics);
         // First, so that operators can watch a long recovery.
-        let (admin, admin_watch) = start_admin(&config, &peer_tls, &state)?;
+        let (admin, admin_tls) = start_admin(&config, &peer_tls, &state)?;
 
         // A wrong CPU or a taken port is reported before the logs are read.
         let placement = placement(&config)?;
@@ -254,12 +254,13 @@ impl Broker {
             membership.serve();
         }
 
+        let admin_watch = admin_tls.as_ref().and_then(|tls| tls.watch(now));
         let certificates = [peer_tls.watch(now), client_tls.watch(now), admin_watch];
         let resolver = Resolver::start(config.node_id.clone())
             .map_err(|error| start_error("cannot start the resolver", &error))?;
         let disk_watch = DiskWatch::start(&state, &senders, config.disk_stall)
             .map_err(|error| start_error("cannot start to watch the disks", &error))?;
-        let expiry = ExpiryWatch::new(client_tls, peer_tls);
+        let expiry = ExpiryWatch::new(client_tls, peer_tls).with_admin(admin_tls);
         state.publish_client_certificate(expiry.client_certificate());
         state.release_start();
         tracing::info!(node = %config.node_id, cores = core_count, client = %config.client_listen, internal = %config.internal_listen, admin = %config.admin_listen, "ready");
@@ -300,12 +301,12 @@ fn shared_state(
     state
 }
 
-/// Also returns the watch on the admin port's certificate, if it has one.
+/// Also returns the admin port's certificate, if it has one.
 fn start_admin(
     config: &Config,
     peer_tls: &PeerTls,
     state: &Arc<SharedState>,
-) -> Result<(AdminServer, Option<CertWatch>), ServeError> {
+) -> Result<(AdminServer, Option<ClientTls>), ServeError> {
     let tls = (config.admin)
         .load_tls(Some(peer_tls), crate::host::wall_s())
         .map_err(|faults| ServeError::Start(format!("admin-cert: {}", faults[0])))?;
@@ -317,7 +318,7 @@ fn start_admin(
     let admin = AdminServer::start_guarded(address, Arc::clone(state), guard).map_err(|error| {
         start_error(&format!("cannot listen on admin-listen {address}"), &error)
     })?;
-    Ok((admin, tls.and_then(|tls| tls.watch(Instant::now()))))
+    Ok((admin, tls))
 }
 
 fn server_tls(config: &Config, tls: &ClientTls) -> ServerTls {

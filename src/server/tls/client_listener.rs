@@ -42,7 +42,7 @@ pub enum ClientCertSource {
 pub struct ClientTls {
     with_alpn: Arc<ServerConfig>,
     without_alpn: Arc<ServerConfig>,
-    shared: Arc<SharedCert>,
+    pub(super) shared: Arc<SharedCert>,
     origin: Option<CertOrigin>,
     self_signed_pem: Option<String>,
     warnings: Vec<TlsFault>,

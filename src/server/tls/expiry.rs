@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::check::EXPIRY_WARNING_S;
-use super::identity::decoded;
+use super::identity::first_expiry_s;
 use super::served::ServedCertificate;
 use super::{ClientTls, PeerTls};
 
@@ -15,6 +15,7 @@ const DAY_S: i64 = 86_400;
 pub struct ExpiryWatch {
     client: ClientTls,
     peers: Arc<PeerTls>,
+    admin: Option<ClientTls>,
     /// Of the authority that expires first.
     ca_not_after_s: Option<i64>,
     warned_at_s: HashMap<&'static str, i64>,
@@ -22,25 +23,44 @@ pub struct ExpiryWatch {
 
 impl ExpiryWatch {
     pub fn new(client: ClientTls, peers: Arc<PeerTls>) -> Self {
-        let ends = decoded(peers.authorities()).map(|ca| ca.validity().not_after.timestamp());
-        let ca_not_after_s = ends.min();
+        let ca_not_after_s = first_expiry_s(peers.authorities());
         Self {
             client,
             peers,
+            admin: None,
             ca_not_after_s,
             warned_at_s: HashMap::new(),
         }
     }
 
+    pub(crate) fn with_admin(self, admin: Option<ClientTls>) -> Self {
+        Self { admin, ..self }
+    }
+
     /// Seconds left, by use; negative after the expiry.
     pub fn remaining_s(&self, now_s: i64) -> Vec<(&'static str, i64)> {
-        let mut remaining = vec![("client", self.client.not_after_s() - now_s)];
         // Without authorities nobody verifies the internal certificate.
-        if let Some(ca_not_after_s) = self.ca_not_after_s {
-            remaining.push(("internal", self.peers.not_after_s() - now_s));
-            remaining.push(("internal_ca", ca_not_after_s - now_s));
+        let internal = self.ca_not_after_s.map(|_| &self.peers.shared);
+        let admin = self.admin.as_ref().map(|admin| &admin.shared);
+        let files = [
+            ("client", "client_intermediate", Some(&self.client.shared)),
+            ("internal", "internal_intermediate", internal),
+            ("admin", "admin_intermediate", admin),
+        ];
+        let mut ends = Vec::new();
+        for (own, intermediate, file) in files {
+            let Some(file) = file else { continue };
+            ends.push((own, file.not_after_s()));
+            ends.extend(
+                file.intermediates_not_after_s()
+                    .map(|end_s| (intermediate, end_s)),
+            );
         }
-        remaining
+        ends.extend(self.ca_not_after_s.map(|end_s| ("internal_ca", end_s)));
+        let remaining = ends
+            .into_iter()
+            .map(|(used_for, end_s)| (used_for, end_s - now_s));
+        remaining.collect()
     }
 
     /// Describes the certificate that clients are shown now.

@@ -26,6 +26,12 @@ pub(super) fn decoded<'a>(
         .filter_map(|der| Some(x509_parser::parse_x509_certificate(der).ok()?.1))
 }
 
+/// When the first of `certificates` expires, in seconds since the epoch.
+pub(super) fn first_expiry_s(certificates: &[CertificateDer<'_>]) -> Option<i64> {
+    let ends = decoded(certificates).map(|parsed| parsed.validity().not_after.timestamp());
+    ends.min()
+}
+
 pub(super) fn dns_names(parsed: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(extension)) = parsed.subject_alternative_name() else {
         return Vec::new();

@@ -43,7 +43,7 @@ pub struct PeerTlsPaths {
 pub struct PeerTls {
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
-    shared: Arc<SharedCert>,
+    pub(super) shared: Arc<SharedCert>,
     /// None without peer authentication.
     origin: Option<CertOrigin>,
     warnings: Vec<TlsFault>,

@@ -8,6 +8,8 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::SignatureScheme;
 
+use super::identity::first_expiry_s;
+
 /// A certificate and its key. Read once a handshake, so a lock costs nothing that matters;
 /// connections that are up keep what they were made with.
 pub(super) struct SharedCert {
@@ -17,24 +19,39 @@ pub(super) struct SharedCert {
 struct Current {
     key: Arc<CertifiedKey>,
     not_after_s: i64,
+    intermediates_not_after_s: Option<i64>,
+}
+
+impl Current {
+    fn new(key: CertifiedKey, not_after_s: i64) -> Self {
+        Self {
+            intermediates_not_after_s: first_expiry_s(key.cert.get(1..).unwrap_or_default()),
+            key: Arc::new(key),
+            not_after_s,
+        }
+    }
 }
 
 impl SharedCert {
     pub(super) fn new(key: CertifiedKey, not_after_s: i64) -> Arc<Self> {
-        let key = Arc::new(key);
-        let current = RwLock::new(Current { key, not_after_s });
+        let current = RwLock::new(Current::new(key, not_after_s));
         Arc::new(Self { current })
     }
 
     pub(super) fn replace(&self, key: CertifiedKey, not_after_s: i64) {
-        let key = Arc::new(key);
-        let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
-        *current = Current { key, not_after_s };
+        let renewed = Current::new(key, not_after_s);
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = renewed;
     }
 
     pub(super) fn not_after_s(&self) -> i64 {
         let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
         current.not_after_s
+    }
+
+    /// When the first of the intermediates in the certificate's file expires, if it has any.
+    pub(super) fn intermediates_not_after_s(&self) -> Option<i64> {
+        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        current.intermediates_not_after_s
     }
 
     pub(super) fn key(&self) -> Arc<CertifiedKey> {
