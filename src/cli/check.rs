@@ -55,6 +55,9 @@ pub(super) fn run(args: &CheckArgs, out: &mut dyn Write) -> Result<Exit, Command
     let loaded = is_whole.then(|| load(settings, &environment));
     if let Some(loaded) = &loaded {
         report.add_configuration(loaded.as_ref().err().cloned());
+        for warning in config::overridden_catalog(settings, &environment) {
+            eprintln!("warning: {warning}");
+        }
     }
     deployment::check_listeners(&mut report, &config, is_whole);
     let cluster = deployment::check_catalog(&mut report, &config);

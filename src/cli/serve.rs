@@ -26,7 +26,8 @@ pub(super) fn run(
     if args.check_config {
         let of_data = lifecycle::identity::check(&loaded.config, &loaded.catalog.catalog)
             .map_err(command_error)?;
-        for warning in loaded.warnings.iter().chain(&of_data) {
+        let of_host = lifecycle::check_demands(&loaded.config).map_err(CommandError::usage)?;
+        for warning in loaded.warnings.iter().chain(&of_data).chain(&of_host) {
             writeln!(out, "warning: {warning}").map_err(output_error)?;
         }
         writeln!(out, "the configuration is good").map_err(output_error)?;

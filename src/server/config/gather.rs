@@ -98,6 +98,28 @@ pub(super) fn gather(
     values
 }
 
+/// A warning for each setting about the catalog that a variable takes from the configuration file. The commands read the
+/// same variables, so a shell may have them for another cluster.
+#[doc(hidden)]
+pub fn overridden_catalog(args: &ServeArgs, environment: &[(String, String)]) -> Vec<String> {
+    let mut others = environment.to_vec();
+    others.retain(|(variable, _)| !variable.starts_with("FELIX_CATALOG"));
+    let without = gather(args, &others, &mut Vec::new());
+    let mut warnings = Vec::new();
+    for (name, found) in gather(args, environment, &mut Vec::new()) {
+        let (Origin::Environment(variable), Some(own)) = (&found.origin, without.get(name)) else {
+            continue;
+        };
+        if matches!(own.origin, Origin::File(..)) && own.text != found.text {
+            let (origin, own, used) = (&own.origin, shown(&own.text), shown(&found.text));
+            warnings.push(format!(
+                "{variable} = {used} overrides {name} = {own} {origin}; unset the variable to use the file's value"
+            ));
+        }
+    }
+    warnings
+}
+
 /// Raises the default of `reserve-bytes` to a segment for each core. `None` if it was set, or if a value that it depends
 /// on is invalid, which is reported elsewhere.
 fn fit_default_reserve(values: &mut Values) -> Option<()> {

@@ -40,7 +40,7 @@ pub use cores::{CoreSelection, CoreSelectionError};
 pub use error::{ConfigError, ConfigErrors};
 #[doc(hidden)]
 pub use etcd::EtcdArgs;
-pub use gather::{Origin, FAULTS_VARIABLE};
+pub use gather::{overridden_catalog, Origin, FAULTS_VARIABLE};
 pub(crate) use model::IfCopied;
 pub use model::{
     ClientSettings, Config, ExecutorSettings, ForwardSettings, PeerSettings, StorageSettings,

@@ -7,7 +7,7 @@ use felix_uring_protocol::catalog::{Catalog, CatalogFile, HostPort};
 use super::args::ServeArgs;
 use super::cross;
 use super::error::{from_catalog, from_tls, ConfigError, ConfigErrors};
-use super::gather::{about, gather, is_file_unread, Origin};
+use super::gather::{about, gather, is_file_unread, overridden_catalog, Origin};
 use super::model::Config;
 use super::read::{read_config, Draft, ValueReader};
 use super::variables::ignored_warning;
@@ -122,6 +122,7 @@ pub fn load(
     let mut warnings = Vec::new();
     let draft = resolve(args, environment, &mut errors)?;
     warnings.extend(ignored_warning(environment));
+    warnings.extend(overridden_catalog(args, environment));
     warnings.extend(cross::warnings(&draft.config));
     warnings.extend(cross::commit_delay_warning(&draft.config));
     warnings.extend(

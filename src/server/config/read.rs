@@ -91,7 +91,7 @@ impl<'a> ValueReader<'a> {
                 Unit::Count => "choose a number in this range",
                 Unit::Bytes => "choose a number in this range, or write a size such as 64MiB",
                 Unit::Time(_) => {
-                    "choose a number in this range, or write a time such as 500ms, 10s or 7d"
+                    "choose a number in this range, or write a time in it with its unit, such as ms, s or d"
                 }
             };
             self.wrong(name, &rule, remedy);

@@ -18,5 +18,5 @@ mod signals;
 mod watch;
 
 #[doc(hidden)]
-pub use serve::{catalog_snapshot, preflight_report};
+pub use serve::{catalog_snapshot, check_demands, preflight_report};
 pub use serve::{serve, ServeError, ServeSummary};

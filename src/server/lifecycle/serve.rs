@@ -4,6 +4,7 @@
 //! addresses, and turns signals into an orderly stop. It never touches the data path.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::mpsc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -101,11 +102,16 @@ fn core_request(selection: &CoreSelection) -> CoreRequest {
 
 /// Whether the host has what a broker of this configuration needs.
 pub fn preflight_report(config: &Config) -> preflight::PreflightReport {
-    let (cores, storage) = (config.executor.cores.count(), &config.storage);
-    let share = settings::CoreShare::new(&config.client, cores);
     let mut data_dirs = config.data_dirs();
     // `check` may be given none.
     data_dirs.retain(|dir| !dir.as_os_str().is_empty());
+    report_for(config, data_dirs)
+}
+
+/// Writes a probe to each of `data_dirs`.
+fn report_for(config: &Config, data_dirs: Vec<PathBuf>) -> preflight::PreflightReport {
+    let (cores, storage) = (config.executor.cores.count(), &config.storage);
+    let share = settings::CoreShare::new(&config.client, cores);
     let input = PreflightInput::new(
         data_dirs.first().cloned(),
         core_request(&config.executor.cores),
@@ -122,6 +128,26 @@ pub fn preflight_report(config: &Config) -> preflight::PreflightReport {
         reserve_bytes: storage.reserve_bytes,
     };
     preflight::run_for(&input, &demand)
+}
+
+/// For `--check-config`, which may run on another host than the broker's: warnings of what this one lacks.
+///
+/// # Errors
+/// Why no host would run these settings.
+pub fn check_demands(config: &Config) -> Result<Vec<String>, String> {
+    if config.executor.cores.count() > preflight::MAX_CORES {
+        let cores = &config.executor.cores;
+        return Err(format!(
+            "cores = {cores}: a broker has at most {} cores",
+            preflight::MAX_CORES
+        ));
+    }
+    preflight::raise_soft_limits();
+    let report = report_for(config, Vec::new());
+    let failed = report.with_status(preflight::Status::Fail);
+    let line =
+        |check: &preflight::Check| format!("`serve` would not start on this host: {}", check.cause);
+    Ok(failed.map(line).collect())
 }
 
 fn check_host(config: &Config) -> Result<(), ServeError> {

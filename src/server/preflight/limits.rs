@@ -6,7 +6,7 @@ use super::facts::{HostFacts, Limit, Resource};
 use super::{requested, system, Check, PreflightInput, Remedy};
 
 /// A connection id has one byte for the core.
-const MAX_CORES: usize = 256;
+pub(crate) const MAX_CORES: usize = 256;
 /// Rings, sockets, event descriptors, segments and a margin for one core.
 const OPEN_FILES_PER_CORE: u64 = 64;
 /// Admin connections, log files, catalog, libraries.

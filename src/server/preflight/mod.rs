@@ -39,6 +39,7 @@ pub use data_dir::{DirectIoFailure, DirectoryFacts};
 pub use facts::{HostFacts, Limit, Resource, RingFailure};
 pub use io_uring::{KernelVersion, MINIMUM_KERNEL, RECOMMENDED_KERNEL};
 pub use limits::raise_soft_limits;
+pub(crate) use limits::MAX_CORES;
 #[doc(hidden)]
 pub use owner::Owner;
 pub use system::SystemFacts;

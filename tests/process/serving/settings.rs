@@ -212,3 +212,68 @@ fn check_knows_that_root_of_a_user_namespace_is_charged_for_locked_memory() {
         "{ran:?}"
     );
 }
+
+#[test]
+fn check_config_tells_of_cores_that_serve_refuses() {
+    let brokers = Brokers::prepare_with(1, |_| {});
+    let ran = check_config(serve(&brokers).env("FELIX_CORES", "300"));
+    assert!(
+        ran.code() == 2 && ran.stderr.contains("at most 256"),
+        "{ran:?}"
+    );
+    let ran = check_config(serve(&brokers).env("FELIX_CORES", "8191-8191"));
+    assert!(
+        ran.code() == 0 && ran.stdout.contains("would not start on this host"),
+        "{ran:?}"
+    );
+}
+
+#[test]
+fn a_variable_that_overrides_the_files_catalog_draws_a_warning() {
+    let brokers = Brokers::prepare_with(1, |_| {});
+    let catalog = brokers.cluster.catalog();
+    let (file, other) = (
+        catalog.with_file_name("broker.toml"),
+        catalog.with_file_name("other.toml"),
+    );
+    std::fs::copy(catalog, &other).unwrap();
+    let data_dir = brokers.cluster.node(0).data_dir();
+    let text = format!("node-id = 'node-1'\ndata-dir = {data_dir:?}\ncatalog = {catalog:?}\n");
+    std::fs::write(&file, text).unwrap();
+    for command in [&["serve", "--check-config"][..], &["check"]] {
+        for (variable, overrides) in [(catalog, false), (&other, true)] {
+            let mut command = felix(command);
+            command
+                .arg("--config")
+                .arg(&file)
+                .env("FELIX_CATALOG", variable);
+            let ran = run(&mut command, PATIENCE);
+            assert_eq!(
+                ran.text().contains("overrides catalog"),
+                overrides,
+                "{ran:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn an_intermediate_and_the_admin_certificate_warn_before_they_expire() {
+    let brokers = Brokers::prepare_with(1, |_| {});
+    let issuer = reissue_for_clients(&brokers, &["localhost".into()], 365);
+    let issue = |days| issuer.issue(&IssueRequest::for_broker(&["localhost".into()], days));
+    let (admin, intermediate) = (issue(20).unwrap(), issue(10).unwrap());
+    let chain = brokers.file(0, "client-cert.pem");
+    let own = std::fs::read_to_string(&chain).unwrap();
+    std::fs::write(&chain, own + &intermediate.cert_pem).unwrap();
+    let files = ["admin-cert.pem", "admin-key.pem"].map(|name| brokers.file(0, name));
+    std::fs::write(&files[0], admin.cert_pem).unwrap();
+    std::fs::write(&files[1], admin.key_pem).unwrap();
+    let mut command = serve(&brokers);
+    command
+        .env("FELIX_ADMIN_CERT", &files[0])
+        .env("FELIX_ADMIN_KEY", &files[1]);
+    let _running = Running::ready(&brokers, &mut command);
+    brokers.wait_log(0, "the client_intermediate certificate expires in");
+    brokers.wait_log(0, "the admin certificate expires in");
+}
