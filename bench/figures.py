@@ -4,7 +4,7 @@
     bench/figures.py target/release/felix-bench DIR [SECTION...]
 
 DIR lies on the disk that is to be measured, and needs 10 GB. The report of each run stays there and is used again, so
-an interrupted call goes on where it stopped; empty DIR to measure again. A call takes about 30 minutes of an idle
+an interrupted call goes on where it stopped; empty DIR to measure again. A call takes about 25 minutes of an idle
 machine, and needs what `felix-bench peers`, `failover` and `--mtu` need.
 """
 
@@ -15,6 +15,7 @@ import math
 import re
 import shlex
 import shutil
+import statistics
 import subprocess
 import sys
 from collections.abc import Callable, Iterable
@@ -32,8 +33,8 @@ DEFERRED = " -- --group-deferred-acks"
 SHARDS = 256
 # The load tool calls a run sustained once every shard has received this many times its limit.
 FILLS = 4
-SUSTAINED_SECONDS = 15
-PART_LOAD = 0.6
+SUSTAINED_SECONDS = 8
+ROUNDS = 3
 # Publishes a second at which the CPUs are mostly idle, so that the latency is not a wait for them.
 LIGHT_PUBLISHES = 200
 
@@ -47,10 +48,20 @@ class Shape:
 
 SHAPES = [
     Shape("singles, `quorum`", f"{SINGLES} {QUORUM}", 128 << 10),
-    Shape("singles, one replica", SINGLES, 512 << 10),
+    Shape("singles, one replica", SINGLES, 128 << 10),
     Shape("batches, `quorum`", QUORUM, 1 << 20),
-    Shape("batches, one replica", "", 2 << 20),
+    Shape("batches, one replica", "", 1 << 20),
 ]
+
+# The shapes of `felix-bench peers`, by the names of its `--shapes`.
+PEER_SHAPES = {
+    "keyed-batches": "batches of 64 x 1 KiB, 256 shards",
+    "batches": "the same to one shard",
+    "keyed-8x64": "singles of 100 B, 512 in flight, 256 shards",
+    "8x64": "the same to one shard",
+    "16x1": "singles, 16 clients with one in flight",
+    "1x1": "singles, one client with one in flight",
+}
 
 
 class Runs:
@@ -106,50 +117,48 @@ def spread(values: dict[str, float]) -> str:
     return f"{values['median']:.2f} ({values['min']:.2f} to {values['max']:.2f})"
 
 
+def spread_of(values: Iterable[float]) -> str:
+    known = sorted(values)
+    return spread({"median": statistics.median(known), "min": known[0], "max": known[-1]})
+
+
 def short_run(runs: Runs, shape: Shape, shards: int) -> Any:
-    flags = f"{shape.flags} --shards {shards} --rounds 3 --duration 1s --warmup 500ms"
+    flags = f"{shape.flags} --shards {shards} --rounds {ROUNDS} --duration 1s --warmup 500ms"
     return runs.report(f"short {shape.name} {shards}", f"forward {flags}")
 
 
-def sustained_run(runs: Runs, shape: Shape, rate: float | None) -> Any:
-    """The phase after the retained data has turned over, at `rate` or at full speed."""
+def sustained_run(runs: Runs, shape: Shape, number: int) -> Any:
+    """A run at full speed, until the retained data has turned over and for some seconds more."""
     short = short_run(runs, shape, SHARDS)
     records = FILLS * SHARDS * shape.retention_bytes / short["workload"]["payload_bytes"]
-    # Retention and the verifying subscriber slow a run at full speed, and some shards fill later than others.
-    expected = rate or short["result"]["records_per_s"] / 2
+    # Retention and the verifying subscriber slow a run, and some shards fill later than others.
+    expected = short["result"]["records_per_s"] / 2
     seconds = math.ceil(1.25 * records / expected) + SUSTAINED_SECONDS
     flags = f"{shape.flags} --shards {SHARDS} --retention {shape.retention_bytes} --rounds 1 --no-probe"
-    name = f"sustained {shape.name}"
-    if rate:
-        name += " paced"
-        flags += f" --rate {rate:.0f}"
-    phase = runs.report(name, f"forward {flags} --duration {seconds}s")["sustained"]["turned_over"]
-    if phase is None:
+    name = f"sustained {shape.name} {number}"
+    report = runs.report(name, f"forward {flags} --duration {seconds}s")["sustained"]
+    if report["rate_ratio"] is None:
         sys.exit(f"{name}: the data did not turn over in {seconds} s; is the machine idle?")
-    return phase
-
-
-def light_run(runs: Runs, shape: Shape) -> Any:
-    rate = LIGHT_PUBLISHES * short_run(runs, shape, SHARDS)["workload"]["batch"]
-    flags = f"{shape.flags} --shards {SHARDS} --rate {rate} --rounds 1 --warmup 5s --duration 10s --no-probe"
-    return runs.report(f"light {shape.name}", f"forward {flags}")["result"]
-
-
-def latencies(result: Any) -> str:
-    return " / ".join(millis(result["latency_us"][quantile]) for quantile in ("p50", "p99"))
+    return report
 
 
 def sustained(runs: Runs) -> str:
     rows = []
     for shape in SHAPES:
-        full = sustained_run(runs, shape, None)
-        part = sustained_run(runs, shape, PART_LOAD * full["records_per_s"])
-        payload_bytes = short_run(runs, shape, SHARDS)["workload"]["payload_bytes"]
-        rates = [count(full["records_per_s"]), f"{full['records_per_s'] * payload_bytes / 1e6:,.1f}"]
-        written = f"{part['device_bytes_per_payload_byte']:.2f}"
-        rows.append([shape.name, *rates, latencies(light_run(runs, shape)), latencies(part), written])
-    loads = [f"p50 / p99 at {LIGHT_PUBLISHES} publishes/s", f"at {PART_LOAD} of the full rate"]
-    return table(["Records", "Full rate, records/s", "MB/s", *loads, "Device bytes a payload byte"], rows)
+        rounds = [sustained_run(runs, shape, number) for number in range(ROUNDS)]
+        written = statistics.median(report["turned_over"]["device_bytes_per_payload_byte"] for report in rounds)
+        rows.append([shape.name, spread_of(report["rate_ratio"] for report in rounds), f"{written:.2f}"])
+    return table(["Records", "Share of the rate before the first trim", "Device bytes a payload byte"], rows)
+
+
+def latency(runs: Runs) -> str:
+    rows = []
+    for shape in SHAPES:
+        rate = LIGHT_PUBLISHES * short_run(runs, shape, SHARDS)["workload"]["batch"]
+        flags = f"{shape.flags} --shards {SHARDS} --rate {rate} --rounds {ROUNDS} --warmup 2s --duration 2s --no-probe"
+        rounds = runs.report(f"light {shape.name}", f"forward {flags}")["rounds"]
+        rows.append([shape.name, millis(statistics.median(each["latency_us"]["p50"] for each in rounds))])
+    return table(["Records", f"p50 at {LIGHT_PUBLISHES} publishes a second"], rows)
 
 
 def cost(runs: Runs) -> str:
@@ -159,18 +168,51 @@ def cost(runs: Runs) -> str:
         cpu_us = sum(broker["cpu_s_per_million_records"] for broker in report["brokers"])
         ratio = report["limits"]["ratio_spread"]
         rows.append([shape.name, str(shards), f"{cpu_us:.1f} us", spread(ratio)])
-    return table(["Records", "Shards", "CPU time a record, all brokers", "Rate to the relay"], rows)
+    return table(["Records", "Shards", "CPU time a record, all brokers", "Share of the relay's rate"], rows)
+
+
+def peers_report(runs: Runs) -> Any:
+    arguments = f"--shapes {','.join(PEER_SHAPES)} --rounds {ROUNDS} --duration 1s --warmup 300ms"
+    return runs.report("peers", f"peers {arguments} --plot {runs.plot('peers')}")
+
+
+def peer_results(runs: Runs) -> dict[str, Any]:
+    """The result of each system, by the name of the shape and then of the system."""
+    shapes = zip(PEER_SHAPES, peers_report(runs)["shapes"], strict=True)
+    return {name: {system["system"]: system for system in shape["systems"]} for name, shape in shapes}
+
+
+def summary(runs: Runs) -> str:
+    results = peer_results(runs)
+
+    def times(shape: str) -> str:
+        return f"{results[shape]['forwarded']['ratio_to_redis']['median']:.1f}"
+
+    return (
+        f"Through a forwarding broker, with one replica and a sync before each answer, it takes **{times('keyed-batches')} times** the rate\n"
+        f"of Redis Streams with batches and **{times('keyed-8x64')} times** with pipelined single records, but only {times('1x1')} times with one record\n"
+        "in flight ([measured](#measured) on a virtual machine of 2 CPUs)."
+    )
 
 
 def peers(runs: Runs) -> str:
-    report = runs.report("peers", f"peers --rounds 3 --duration 1s --warmup 300ms --plot {runs.plot('peers')}")
+    results = peer_results(runs)
     runs.publish_plot("peers")
-    rows = []
-    for shape in report["shapes"]:
-        ratios = {system["system"]: system["ratio_to_redis"] for system in shape["systems"]}
-        rows.append([shape["shape"], *(spread(ratios[system]) for system in ("direct", "forwarded", "nats"))])
-    versions = " and ".join(f"{program} {version}" for program, version in report["versions"].items())
-    return table(["Rate to that of Redis", "Direct", "Forwarded", "NATS"], rows) + f"\n\nThe peers are {versions}."
+    rows = [
+        [PEER_SHAPES[name], *(spread(systems[system]["ratio_to_redis"]) for system in ("forwarded", "direct", "nats"))]
+        for name, systems in results.items()
+    ]
+    return table(["Rate as a multiple of Redis's", "Forwarded", "Direct", "NATS"], rows)
+
+
+def peer_details(runs: Runs) -> str:
+    forwarded = (systems["forwarded"]["rounds"] for systems in peer_results(runs).values())
+    loads = [statistics.median(each["load_cpus"] for each in rounds) for rounds in forwarded]
+    versions = " and ".join(f"{program} {version}" for program, version in peers_report(runs)["versions"].items())
+    return (
+        f"The peers are {versions}. In the forwarded runs, the load tool takes {min(loads):.0%} to {max(loads):.0%} of one\n"
+        "CPU, depending on the shape."
+    )
 
 
 def groups(runs: Runs) -> str:
@@ -179,10 +221,10 @@ def groups(runs: Runs) -> str:
     for title, name, flags in ("the default", "groups", ""), ("`group-deferred-acks`", "groups-deferred", DEFERRED):
         shapes = runs.report(name, command + flags)["shapes"]
         for phase, shape in zip(("behind a backlog", "live"), shapes, strict=True):
-            ours, redis = shape["systems"]
-            rates = [f"{round(system['records_per_s']['median'], -3):,.0f}" for system in (ours, redis)]
-            rows.append([f"{phase}, with {title}", *rates, spread(ours["ratio_to_redis"])])
-    return table(["Workers", "Records a second", "Redis", "Rate to that of Redis"], rows)
+            ours, _redis = shape["systems"]
+            rate = count(ours["records_per_s"]["median"])
+            rows.append([f"{phase}, with {title}", spread(ours["ratio_to_redis"]), rate])
+    return table(["Workers", "Rate as a multiple of Redis's", "Records a second"], rows)
 
 
 def replay(runs: Runs) -> str:
@@ -192,7 +234,7 @@ def replay(runs: Runs) -> str:
         command = f"forward {flags} --shards {shards} --replay {rounds} -- --recent-bytes 4MiB"
         report = runs.report(f"replay {name} {shards}", command)["replay"]
         rows.append([name, str(shards), f"{report['replay_mb_per_s']['median']:.1f}", spread(report["publish_ratio"])])
-    return table(["Records", "Shards", "Replayed, MB/s", "Publish rate to that without readers"], rows)
+    return table(["Records", "Shards", "Replayed, MB/s", "Share of the publish rate that remains"], rows)
 
 
 def sweep(runs: Runs) -> str:
@@ -226,32 +268,30 @@ def tenants(runs: Runs) -> str:
 
 
 def other_work(runs: Runs) -> str:
-    def catch_up(report: Any) -> str:
-        return f"a follower catches up at {count(report['mb_per_s'])} MB/s"
+    def median(command: str, figure: Callable[[Any], float]) -> float:
+        """For a command that has no rounds of its own."""
+        name = command.split()[0]
+        return statistics.median(figure(runs.report(f"{name} {number}", command)) for number in range(ROUNDS))
 
-    def cache(report: Any) -> str:
-        result = report["result"]
-        return f"{count(result['operations_per_s'])} forwarded operations/s; a get's p50 is {millis(result['get_us']['p50'])}"
+    def highest(report: Any, key: str) -> float:
+        return float(max(broker[key] for broker in report["brokers"]))
 
-    def fan_out(report: Any) -> str:
-        return f"{count(report['result']['deliveries_per_s'])} deliveries/s of 1 KiB"
-
-    def idle(report: Any) -> str:
-        mebibytes = max(broker["resident_bytes"] for broker in report["brokers"]) / (1 << 20)
-        percent = max(broker["cpu_percent"] for broker in report["brokers"])
-        shards = f"{report['shards']:,} shards of {report['replicas']} replicas"
-        return f"{shards} take {mebibytes:.0f} MiB and {percent:.1f} % of a CPU on each broker"
-
-    commands = {
-        "replicate --behind 256MiB --rounds 3": catch_up,
-        "cache --duration 2s": cache,
-        "subscribe --subscribers 10 --rounds 3 --duration 1s": fan_out,
-        "idle --duration 10s": idle,
+    replicate = f"replicate --behind 256MiB --rounds {ROUNDS}"
+    subscribe = f"subscribe --subscribers 10 --rounds {ROUNDS} --duration 1s"
+    cache = "cache --duration 2s"
+    idle = "idle --duration 5s"
+    catch_up = runs.report("replicate", replicate)["mb_per_s"]
+    deliveries = runs.report("subscribe", subscribe)["result"]["deliveries_per_s"]
+    operations = median(cache, lambda report: report["result"]["operations_per_s"])
+    mebibytes = median(idle, lambda report: highest(report, "resident_bytes")) / (1 << 20)
+    percent = median(idle, lambda report: highest(report, "cpu_percent"))
+    results = {
+        replicate: f"the third of three replicas catches up at {count(catch_up)} MB/s",
+        cache: f"{count(operations)} forwarded operations/s, with one replica",
+        subscribe: f"{count(deliveries)} deliveries/s of 1 KiB, with one replica",
+        idle: f"1,000 shards of 3 replicas take {mebibytes:.0f} MiB and {percent:.1f} % of a CPU on each broker",
     }
-    rows = [
-        [f"`{command}`", describe(runs.report(command.split()[0], command))] for command, describe in commands.items()
-    ]
-    return table(["Command", "Result"], rows)
+    return table(["Command", "Result"], ([f"`{command}`", text] for command, text in results.items()))
 
 
 def machine(runs: Runs) -> str:
@@ -262,7 +302,21 @@ def machine(runs: Runs) -> str:
 
 SECTIONS: dict[str, Callable[[Runs], str]] = {
     section.__name__: section
-    for section in (machine, cost, sustained, peers, groups, replay, sweep, failover, tenants, other_work)
+    for section in (
+        summary,
+        peers,
+        peer_details,
+        machine,
+        cost,
+        latency,
+        sustained,
+        groups,
+        replay,
+        sweep,
+        failover,
+        tenants,
+        other_work,
+    )
 }
 
 

@@ -129,7 +129,7 @@ impl PeersReport {
 
     pub(crate) fn draw(&self) -> anyhow::Result<String> {
         let title =
-            "Records a second, each synced before its answer (median and range of the rounds)";
+            "Records a second on one replica, each synced before its answer (median and range of the rounds)";
         let count = self.shapes.len();
         let (rows, columns) = (count.div_ceil(2).max(1), count.clamp(1, 2));
         chart::figure(title, rows, columns, 160, |panels| {
