@@ -220,6 +220,7 @@ impl CommitMachine {
         sweeps: bool,
     ) -> bool {
         self.reclaim.rewriting.on_time(now_us, sweeps);
+        self.retry_due_rewrites(now_us);
         if sweeps && std::mem::take(&mut self.reclaim.is_freeing_paused) {
             self.reclaim.retry_freeing();
         }

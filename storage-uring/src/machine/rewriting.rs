@@ -42,6 +42,8 @@ const SETTLE_US: u64 = 1_000_000;
 /// The number of periodic `reclaim` calls for which rewriting pauses after a failure, whose cause may take a while to
 /// clear.
 const PAUSED_TICKS: u32 = 8;
+/// How long a segment that could not be read is not rewritten. A read error may pass without any repair.
+const UNREADABLE_PAUSE_US: u64 = 600_000_000;
 
 /// A segment worth rewriting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,6 +93,8 @@ pub(super) struct Rewriting {
     /// The disk space that rewriting `waiting` would free, indexed by `Candidate::is_expiring`.
     waiting_bytes: [u64; 2],
     paused_ticks: u32,
+    /// When the rewrites that met damage are tried again, unless a repair comes first.
+    retries_at_us: Option<u64>,
     /// A log was repaired after the rewrite in progress was planned, so damage that fails it may be over already.
     has_missed_repair: bool,
     /// The monotonic time of the last `reclaim` call.
@@ -209,6 +213,9 @@ impl CommitMachine {
         match fault {
             Some(RewriteFault::Source(_)) => {
                 self.segments.mark_damage(segment, false);
+                let rewriting = &mut self.reclaim.rewriting;
+                let retry_at_us = rewriting.now_us + UNREADABLE_PAUSE_US;
+                rewriting.retries_at_us.get_or_insert(retry_at_us);
                 if let Some(found) = self.segments.get_mut(segment) {
                     found.has_failed_rewrite = !self.reclaim.rewriting.has_missed_repair;
                 }
@@ -250,6 +257,13 @@ impl CommitMachine {
     pub(super) fn retry_failed_rewrites(&mut self) {
         self.segments.forget_failed_rewrites();
         self.reclaim.rewriting.has_missed_repair = true;
+    }
+
+    pub(super) fn retry_due_rewrites(&mut self, now_us: u64) {
+        let retries_at_us = &mut self.reclaim.rewriting.retries_at_us;
+        if retries_at_us.take_if(|at_us| now_us >= *at_us).is_some() {
+            self.segments.forget_failed_rewrites();
+        }
     }
 
     #[cfg(test)]

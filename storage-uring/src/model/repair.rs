@@ -281,6 +281,23 @@ fn a_rewrite_that_fails_during_a_repair_is_tried_again() {
 }
 
 #[test]
+fn a_rewrite_is_tried_again_ten_minutes_after_a_passing_read_error() {
+    let mut sim = new_sim();
+    append_beside_obsolete_records(&mut sim);
+    sim.machine.reclaim(0, 0, 1000);
+    sim.settle();
+    let segment = sim.rewriting.pop_front().expect("one is due").segment;
+    let old_len = sim.durable[&segment].len();
+    let fault = RewriteFault::Source("a group is not readable");
+    sim.machine.on_rewrite_failed(segment, Some(fault));
+    for (now_us, is_rewritten) in [(599_000_000, false), (600_000_000, true)] {
+        sim.machine.reclaim(0, now_us, 1000);
+        assert_eq!(failed_rewrites(&mut sim), [0; 0]);
+        assert_eq!(sim.durable[&segment].len() < old_len / 2, is_rewritten);
+    }
+}
+
+#[test]
 fn a_damaged_patch_stops_the_rewrite_of_its_segment() {
     let mut sim = new_sim();
     append(&mut sim, 2);
