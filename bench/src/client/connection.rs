@@ -88,6 +88,8 @@ pub(super) enum Phase {
     Starting,
     /// All streams are authenticated.
     Ready,
+    /// The broker has answered `draining`. Nothing more is sent, and the connection is closed after its last answer.
+    Leaving,
 }
 
 /// The state of one connection of the load, which is kept across reconnects.

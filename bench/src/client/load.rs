@@ -101,6 +101,8 @@ pub(super) struct Load {
     pub(super) by_id: HashMap<ConnId, usize>,
     pub(super) free: VecDeque<Slot>,
     pub(super) retries: VecDeque<Retry>,
+    /// Refused batches whose connection has gone. They take the next free slots of the others.
+    pub(super) displaced: VecDeque<Op>,
     pub(super) encoder: Encoder,
     /// One for each target, unless the shards are taken in order.
     pub(super) draws: Vec<ShardDraw>,
@@ -159,6 +161,7 @@ impl Load {
             by_id: HashMap::new(),
             free: VecDeque::new(),
             retries: VecDeque::new(),
+            displaced: VecDeque::new(),
             encoder: Encoder::new(&spec, progress.tap.as_deref()).map_err(LoadError::Setup)?,
             draws,
             unflushed: Vec::new(),
@@ -326,6 +329,7 @@ impl Load {
         let now_ns = self.at_ns(now);
         self.dial_what_is_due(now, now_ns)?;
         self.time_out(now_ns);
+        self.leave_draining_brokers(now);
         self.progress
             .publish(self.acked_records, &self.tally, &mut self.published);
         self.report_to_tap(now);
@@ -385,7 +389,7 @@ impl Load {
             let conn = &mut self.conns[index];
             match conn.phase {
                 Phase::Down { dial_at_ns } if dial_at_ns <= now_ns => {}
-                Phase::Down { .. } | Phase::Starting | Phase::Ready => continue,
+                Phase::Down { .. } | Phase::Starting | Phase::Ready | Phase::Leaving => continue,
             }
             let addr = self.spec.targets[conn.target].addr;
             let id = self
@@ -436,7 +440,7 @@ impl Load {
         for _ in 0..left {
             self.tally.note("no answer by the end of the run");
         }
-        self.tally.failed += self.retries.len() as u64;
+        self.tally.failed += (self.retries.len() + self.displaced.len()) as u64;
         self.progress
             .publish(self.acked_records, &self.tally, &mut self.published);
     }

@@ -216,6 +216,9 @@ impl Load {
             self.tally.unknown += 1;
             return self.free_slot(index);
         }
+        if refusal.code == Some(WireCode::Known(ErrorCode::Draining)) {
+            self.conns[index].phase = Phase::Leaving;
+        }
         self.tally.refusals += 1;
         self.ledger
             .on_refused(writer, pending.shard, pending.first_sequence);
@@ -248,6 +251,16 @@ impl Load {
     fn close(&mut self, id: ConnId, why: &str, now: Instant) {
         self.pump.close(id, 0, b"", now);
         self.on_ended(id, why, now);
+    }
+
+    pub(super) fn leave_draining_brokers(&mut self, now: Instant) {
+        for index in 0..self.conns.len() {
+            let conn = &self.conns[index];
+            let is_done = conn.phase == Phase::Leaving && conn.outstanding() == 0;
+            if let Some(id) = conn.id.filter(|_| is_done) {
+                self.close(id, "the broker is draining", now);
+            }
+        }
     }
 
     fn on_ended(&mut self, id: ConnId, why: &str, now: Instant) {

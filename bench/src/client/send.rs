@@ -18,9 +18,12 @@ impl Load {
             let Some(Retry { slot, op, .. }) = self.retries.pop_front() else {
                 break;
             };
-            if self.is_current(slot) && !self.schedule.is_over(now_ns) {
-                self.tally.retried += 1;
-                self.publish(slot, op.due_ns, op.attempts + 1, now_ns);
+            if self.schedule.is_over(now_ns) {
+                self.tally.failed += 1;
+            } else if self.is_current(slot) {
+                self.retry(slot, op, now_ns);
+            } else if self.conns.iter().any(|conn| conn.phase == Phase::Ready) {
+                self.displaced.push_back(op);
             } else {
                 self.tally.failed += 1;
             }
@@ -31,6 +34,10 @@ impl Load {
                 break;
             };
             if !self.is_current(slot) {
+                continue;
+            }
+            if let Some(op) = self.displaced.pop_front() {
+                self.retry(slot, op, now_ns);
                 continue;
             }
             let Some(due_ns) = self.schedule.take(now_ns) else {
@@ -45,6 +52,11 @@ impl Load {
                 conn.lanes[lane].flush(&mut self.pump, id);
             }
         }
+    }
+
+    fn retry(&mut self, slot: Slot, op: Op, now_ns: u64) {
+        self.tally.retried += 1;
+        self.publish(slot, op.due_ns, op.attempts + 1, now_ns);
     }
 
     fn is_current(&self, slot: Slot) -> bool {
