@@ -75,7 +75,11 @@ impl<H: Host> Stream<'_, H> {
         let routes = &*Arc::clone(&self.cx.routes);
         match request {
             Request::Topology(_) => {
-                self.conn.cache_routes.on_topology();
+                if self.is_stopping() {
+                    self.conn.cache_routes.on_topology_during_stop();
+                } else {
+                    self.conn.cache_routes.on_topology();
+                }
                 let (view, nodes) = (routes.catalog().view(), routes.catalog().nodes().iter());
                 // Clients take seconds to give up on a dead address.
                 let present = nodes.filter(|node| {

@@ -16,6 +16,8 @@ use crate::wire::client::Refusal;
 #[derive(Debug, Default)]
 pub struct CacheRoutes {
     is_entry: bool,
+    /// The client chose this broker as its entry during the stop, so its request may already be the repeat.
+    has_come_late: bool,
     /// Caches whose requests the client no longer routes to this broker, each identified by its first shard.
     corrected: BTreeSet<ShardId>,
 }
@@ -24,6 +26,13 @@ impl CacheRoutes {
     /// Notes a `topology` request (for the list of brokers), which a client sends only to its entry broker.
     pub fn on_topology(&mut self) {
         self.is_entry = true;
+    }
+
+    /// [`Self::on_topology`] at a broker that is stopping.
+    #[doc(hidden)]
+    pub fn on_topology_during_stop(&mut self) {
+        self.has_come_late |= !self.is_entry;
+        self.on_topology();
     }
 
     /// Notes that the client was told a cache's owners. `has_left`: this broker is stopping and is not among them.
@@ -42,11 +51,37 @@ impl CacheRoutes {
         }
         // Refuse only once per cache, and not with `draining`: the client retries here, at its entry broker, and would
         // pass a second refusal or a `draining` error on to its application.
-        match self.corrected.insert(cache.clone()) {
+        match !self.has_come_late && self.corrected.insert(cache.clone()) {
             true => Err(client_code::of_route_refusal(RouteRefusal::NotServing(
                 Serving::Fenced,
             ))),
             false => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{Namespace, ShardKind, StreamName, TenantId};
+
+    #[test]
+    fn only_an_entry_from_before_the_stop_refuses_a_request() {
+        let cache = ShardId {
+            kind: ShardKind::Cache,
+            tenant: TenantId::new("t").unwrap(),
+            namespace: Namespace::new("n").unwrap(),
+            name: StreamName::new("c").unwrap(),
+            shard: 0,
+        };
+        for is_earlier_entry in [true, false] {
+            let mut routes = CacheRoutes::default();
+            if is_earlier_entry {
+                routes.on_topology();
+            }
+            routes.on_topology_during_stop();
+            assert_eq!(routes.on_misrouted(&cache).is_err(), is_earlier_entry);
+            assert!(routes.on_misrouted(&cache).is_ok());
         }
     }
 }
