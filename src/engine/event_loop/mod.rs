@@ -67,6 +67,7 @@ pub struct EventLoop<H: Host> {
     /// On core 0.
     isolation: IsolationDetector,
     pub must_cut: bool,
+    ending: stop::Ending,
     /// Buffers of `take_completions`.
     completions: Vec<Completion>,
     moved_logs: Vec<LogRef>,
@@ -99,6 +100,7 @@ impl<H: Host> EventLoop<H> {
             reused: catalog::ReusedNames::default(),
             isolation: IsolationDetector::default(),
             must_cut: false,
+            ending: stop::Ending::default(),
             completions: Vec::new(),
             moved_logs: Vec::new(),
             report_at: cx.now,

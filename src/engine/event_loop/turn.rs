@@ -105,6 +105,9 @@ impl<H: Host> EventLoop<H> {
         self.leader.hand_over(&mut self.cx, |shard| {
             self.logs.has_batches(shard) || self.groups.has_queued_writes(shard)
         });
+        if self.cx.stop.has_begun() {
+            self.review_stop();
+        }
         is_busy |= self.logs.is_piece_due(&self.cx);
         self.logs.end_turn();
         self.cx.storage.kick();
@@ -173,7 +176,8 @@ impl<H: Host> EventLoop<H> {
     pub fn next_deadline(&self) -> Instant {
         let due = self.cx.timers.next();
         let due = due.map(|at| self.cx.started + Duration::from_micros(at.as_micros()));
-        let deadlines = due.into_iter().chain(self.cx.next_resume());
+        let review = (self.cx.stop.has_begun()).then(|| self.cx.now + super::stop::REVIEW_PERIOD);
+        let deadlines = due.into_iter().chain(self.cx.next_resume()).chain(review);
         deadlines.fold(self.report_at, Instant::min)
     }
 
@@ -258,13 +262,11 @@ impl<H: Host> EventLoop<H> {
             Control::Resolved { node, addr } => self.links.handle_resolved(node, vec![addr]),
             Control::ResolvedAll { node, addrs } => self.links.handle_resolved(node, addrs),
             Control::EndLog(why) => self.cx.storage.fail(why),
-            Control::Drain => {
-                self.cx.is_draining = true;
-                let patience = self.cx.settings.drain_patience;
-                self.clients.drain(&mut self.cx, patience);
-                self.groups.drain(&mut self.cx);
+            Control::Drain => self.begin_drain(),
+            Control::Cut => {
+                self.must_cut = true;
+                self.clients.time_out_publishes(&mut self.cx);
             }
-            Control::Cut => self.must_cut = true,
         }
     }
 }

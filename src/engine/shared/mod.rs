@@ -10,6 +10,7 @@ mod process;
 mod routing;
 mod snapshot;
 mod state;
+mod stop;
 pub(crate) mod usage;
 
 pub use agreement::SharedAgreement;

@@ -191,6 +191,12 @@ impl Forward {
         self.doubt.filter(|_| self.op.is_write())
     }
 
+    /// Whether no attempt is in flight, and a further one is planned.
+    #[doc(hidden)]
+    pub fn is_waiting(&self) -> bool {
+        matches!(self.phase, Phase::Waiting { .. })
+    }
+
     /// Whether the terminal outcome has been given.
     pub fn is_finished(&self) -> bool {
         self.phase == Phase::Finished

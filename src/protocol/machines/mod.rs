@@ -16,6 +16,7 @@
 //! * [`cache`], [`group`], `stream`: the state of caches, consumer groups, producers and commits.
 //! * `agreement`: the time and retention limits that brokers agree on.
 //! * `quota`, `shares`, `scheduler`: tenants' quotas, and their shares of a core's limits and of its time.
+//! * `stop`: how long a stopping core goes on answering.
 //! * [`digest`]: digests of records, by which replicas are compared.
 //! * [`convert`]: converts wire messages to these machines' inputs.
 
@@ -43,6 +44,8 @@ pub mod replication;
 mod rewind;
 pub mod scheduler;
 pub mod shares;
+#[doc(hidden)]
+pub mod stop;
 pub mod stream;
 pub mod subscription;
 pub mod window;

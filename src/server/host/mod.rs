@@ -38,7 +38,7 @@ use network::Quic;
 pub use released::{Launch, Settings};
 use storage::Disk;
 
-/// How long the last answers get to be acknowledged when the core stops.
+/// How long the last answers of a core that is cut get to be acknowledged.
 const CLOSE_SETTLE: Duration = Duration::from_millis(20);
 /// How long closes may take to leave when the core stops.
 const CLOSE_LINGER: Duration = Duration::from_millis(200);
@@ -230,13 +230,17 @@ impl Core {
         }
         let pump = &mut self.inner.cx.pump.pump;
         pump.flush(Instant::now());
-        if !self.inner.must_cut {
+        if self.inner.must_cut {
             // Answers already queued get out before the close that would drop them.
             let settled = Instant::now() + CLOSE_SETTLE;
             linger(pump, |pump| !pump.has_work() && Instant::now() >= settled).await;
         }
-        pump.close_all(0, b"shutting down", Instant::now());
-        linger(pump, Pump::is_quiet).await;
+        // Again and again, because clients dial anew as soon as they are closed.
+        let close_all = |pump: &mut Pump| {
+            pump.close_all(0, b"shutting down", Instant::now());
+            pump.is_quiet()
+        };
+        linger(pump, close_all).await;
         let closed = self.inner.cx.storage.logs.close().await;
         self.inner.cx.tick();
         self.inner.report();
@@ -247,7 +251,7 @@ impl Core {
 }
 
 /// Runs only the transport until it is done, for a bounded time.
-async fn linger(pump: &mut Pump, is_done: impl Fn(&Pump) -> bool) {
+async fn linger(pump: &mut Pump, is_done: impl Fn(&mut Pump) -> bool) {
     let deadline = Instant::now() + CLOSE_LINGER;
     while !is_done(pump) && Instant::now() < deadline {
         pump.poll_io(Instant::now());

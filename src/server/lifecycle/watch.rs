@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use felix_uring_engine::event_loop::Control;
 use shard_executor::rt::CoreHandle;
 
+use super::member::Membership;
 use super::pinning::PinWatch;
 use super::serve::{Broker, CatalogSource, ServeError, ServeSummary};
 use super::signals::Signals;
@@ -154,11 +155,12 @@ impl Broker {
     }
 
     /// A client learns that a shard has moved only from an answer of its old owner.
-    fn linger(&self, signals: &Signals) {
+    fn linger(&self, membership: &Membership, signals: &Signals) {
         let until = Instant::now() + REDIRECT_LINGER.min(self.shutdown_deadline / 4);
         let cores = self.state.metrics().cores();
         let has_clients = || cores.iter().any(|it| it.client_connections.get() > 0);
-        while has_clients() && Instant::now() < until && signals.received() < 2 {
+        let is_useful = || has_clients() && membership.is_another_staying(&self.node_id);
+        while is_useful() && Instant::now() < until && signals.received() < 2 {
             std::thread::sleep(CONTROL_PERIOD);
         }
     }
@@ -167,9 +169,7 @@ impl Broker {
         let deadline = Instant::now() + self.shutdown_deadline;
         if let CatalogSource::Etcd(membership) = &self.catalog {
             membership.hand_over(self.shutdown_deadline / 2, signals);
-            if membership.peers().nodes().len() > 1 {
-                self.linger(signals);
-            }
+            self.linger(membership, signals);
         }
         self.state.start_draining();
         self.tell_all(|| Control::Drain);

@@ -50,6 +50,7 @@ mod reuse;
 mod runs;
 mod script;
 mod stalls;
+mod stops;
 mod traffic;
 mod trims;
 
@@ -70,6 +71,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
         .chain(reuse::ALL)
         .chain(runs::ALL)
         .chain(stalls::ALL)
+        .chain(stops::ALL)
         .chain(trims::ALL)
         .chain(deposed::ALL)
 }

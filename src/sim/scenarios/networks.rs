@@ -5,14 +5,13 @@
 
 use std::time::Duration;
 
-use felix_uring_engine::event_loop::Control;
 use felix_uring_protocol::catalog::etcd::values::Intent;
 use felix_uring_protocol::ids::ShardKind;
 
 use super::script::{Setup, STREAM};
 use super::traffic::{Ask, Traffic};
 use crate::catalog::{node_index, Acknowledge};
-use crate::core::{stream_of, CoreInput, MemberMsg};
+use crate::core::stream_of;
 use crate::random::Choices;
 use crate::workload::unmarked_record;
 use crate::world::World;
@@ -209,8 +208,7 @@ impl<'a> Load<'a> {
         let deadline_us = self.world().env.now_us + deadline.as_micros() as u64;
         self.world().env.begin_hand_over(node);
         self.within(half_ms, |world| world.member(node).is_drained());
-        let drain = CoreInput::Member(MemberMsg(None, Control::Drain));
-        self.world().input(node, drain);
+        self.world().begin_drain(node);
         let left_ms = deadline_us.saturating_sub(self.world().env.now_us) / 1000;
         self.within(left_ms, |world| world.nodes[node][0].is_finished());
         let unfinished = self.world().nodes[node][0].unfinished();

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use felix_uring_engine::event_loop::Control;
 use felix_uring_protocol::ids::{ShardId, ShardKind};
 use felix_uring_protocol::machines::cache::{CacheRequest, Operation};
 use felix_uring_protocol::machines::group::GroupOp;
@@ -11,7 +12,7 @@ use felix_uring_protocol::machines::replication::ReplicateBody;
 
 use crate::catalog::{placed_shard, Acknowledge, Assignment, Shard, SimCatalog, TENANTS};
 use crate::consumers::GroupAt;
-use crate::core::{CoreInput, Work};
+use crate::core::{CoreInput, MemberMsg, Work};
 use crate::disk::{LogImage, LogKey, SimLog};
 use crate::env::{CoreAt, Event, Plan};
 use crate::random::{Choices, Random};
@@ -199,6 +200,11 @@ impl World {
 
     pub(super) fn input(&mut self, node: usize, input: CoreInput) {
         self.core_input(self.nodes[node][0].at, input);
+    }
+
+    /// Tells the broker's core to take no new work, as the control thread does after the hand-overs of a stop.
+    pub(super) fn begin_drain(&mut self, node: usize) {
+        self.input(node, CoreInput::Member(MemberMsg(None, Control::Drain)));
     }
 
     pub(super) fn kill(&mut self, node: usize) {

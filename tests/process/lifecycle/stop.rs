@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring::tls::CLIENT_ALPN;
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{PublishOutcome, RetryClass, ToClient};
 use tokio::sync::Notify;
@@ -11,10 +12,12 @@ use tokio::sync::Notify;
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::{publish_frame, Client, Events, Stream};
 use crate::support::owner::ScriptedOwner;
+use crate::support::udp_relay::{Path, UdpRelay};
 use crate::support::{within, PATIENCE};
 
 const ROUNDS: u64 = 3;
 const WINDOW: usize = 32;
+const FAR: Duration = Duration::from_millis(200);
 const NO_DEADLINE: &str = "--shutdown-deadline-ms=600000";
 
 /// A client that publishes until its QUIC stream ends.
@@ -160,6 +163,82 @@ async fn a_stop_under_load_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stop_answers_the_publishes_in_transit() {
+    check_publishes_in_transit(FAR).await;
+}
+
+/// As when its process is paused, the client's round trips so far say nothing of how long it is silent.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stop_waits_for_a_client_that_has_just_become_slow() {
+    check_publishes_in_transit(Duration::ZERO).await;
+}
+
+/// The client is `FAR` away during the stop, and `earlier_delay` before it.
+async fn check_publishes_in_transit(earlier_delay: Duration) {
+    let mut brokers = Brokers::start_with(1, |spec| spec.extra_args.push(NO_DEADLINE.into()));
+    let relay = UdpRelay::start(brokers.cluster.node(0).client_addr(), 7);
+    let path = |delay| Path {
+        delay,
+        ..Path::default()
+    };
+    relay.set(path(earlier_delay));
+    let client = Client::dial(relay.addr(), brokers.cluster.ca(), Some(CLIENT_ALPN));
+    let client = client.await.expect("a connection");
+    let mut stream = client.stream(&brokers.token()).await;
+    relay.set(path(FAR));
+    for _ in 0..WINDOW {
+        stream.start_publish(FIRST, &[b"first"]).await;
+    }
+    let node = brokers.cluster.node_mut(0);
+    node.signal(libc::SIGTERM).expect("it runs");
+    // Each acknowledgement is followed by a publish, so only `draining` empties the window.
+    let mut refused = 0;
+    while refused < WINDOW {
+        match stream.answers.ack().await.outcome {
+            PublishOutcome::Accepted { .. } => _ = stream.start_publish(FIRST, &[b"next"]).await,
+            failed => {
+                assert_eq!(crate::support::client::refusal(failed).0, "draining");
+                refused += 1;
+            }
+        }
+    }
+    brokers.wait_log(0, "stopped in order");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_core_ends_while_another_still_works() {
+    let mut brokers = Brokers::prepare_with(2, |spec| {
+        spec.cores_per_node = 2;
+        spec.extra_args.push(NO_DEADLINE.into());
+    });
+    brokers.start_node(0);
+    let mut owner = ScriptedOwner::start(&brokers, 1);
+    // A new connection goes to the core that has fewest.
+    let mut clients = Vec::new();
+    for _ in 0..4 {
+        let client = Client::connect(&brokers, 0).await;
+        let stream = client.stream_without_window(&brokers.token()).await;
+        clients.push((client, stream));
+    }
+    let mut forwarded = clients[0].0.stream(&brokers.token()).await;
+    forwarded.start_publish(SECOND, &[b"held"]).await;
+    let held = owner.next().await;
+    let node = brokers.cluster.node_mut(0);
+    node.signal(libc::SIGTERM).expect("it runs");
+    brokers.wait_log(0, "stop signal");
+    // Long enough for the idle core to end, if it did so by itself.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    for (_, stream) in &mut clients {
+        while matches!(
+            stream.publish(FIRST, b"late").await,
+            PublishOutcome::Accepted { .. }
+        ) {}
+    }
+    held.stored_at(7).await;
+    brokers.wait_log(0, "stopped in order");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readiness_turns_first_and_a_stop_waits_for_what_was_accepted() {
     let mut brokers = Brokers::prepare_with(2, |spec| spec.extra_args.push(NO_DEADLINE.into()));
     brokers.start_node(0);
@@ -298,6 +377,10 @@ async fn the_deadline_forces_the_stop_as_a_second_signal_does() {
         log.contains("3 forwarded requests without an answer"),
         "{log}"
     );
+    for _ in 0..3 {
+        let (_, class) = crate::support::client::refusal(stream.answers.ack().await.outcome);
+        assert_eq!(class, RetryClass::OutcomeUnknown);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

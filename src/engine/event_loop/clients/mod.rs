@@ -260,6 +260,26 @@ impl Clients {
         }
     }
 
+    /// The stop is cut short. Answers keep their order, so a publish without an outcome would also withhold those
+    /// behind it.
+    pub(super) fn time_out_publishes(&mut self, cx: &mut Context<impl Host>) {
+        let mut owing = Vec::new();
+        for (conn, (_, streams)) in &self.conns {
+            let streams = streams.iter().filter(|(_, state)| state.session.owed() > 0);
+            owing.extend(streams.map(|(stream, _)| (*conn, *stream)));
+        }
+        let all_late_at = cx.mono + cx.settings.stream_limits.answer_timeout;
+        for id in owing {
+            self.respond(cx, id, 0, |stream| {
+                stream.state.session.on_time(all_late_at)
+            });
+        }
+    }
+
+    pub(super) fn conn_ids(&self) -> impl Iterator<Item = ConnId> + '_ {
+        self.conns.keys().copied()
+    }
+
     pub(super) fn subscriptions(&self) -> &Subscriptions {
         &self.shared.subscriptions
     }

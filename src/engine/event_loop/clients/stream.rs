@@ -114,6 +114,10 @@ impl<H: Host> Stream<'_, H> {
                 .cx
                 .read_stream_up_to(self.id, quantum, |it| reader.push(it));
             self.cx.metrics.client_bytes_in.add(bytes);
+            // A client that dials again and again is refused at `auth`, and has nothing in transit.
+            if self.cx.is_draining && bytes > 0 && self.state.session.is_open() {
+                self.cx.stop.on_request(self.cx.mono);
+            }
             let tenant = self.conn.usage.tenant;
             self.cx.charge_bytes(tenant, Activity::Receiving, bytes);
             match end {

@@ -29,6 +29,7 @@ use std::time::Instant;
 use felix_uring_protocol::auth::Verifier;
 use felix_uring_protocol::catalog::{Catalog, Consistency, NodeIdx, RouteTable};
 use felix_uring_protocol::ids::{NodeId, ShardId};
+use felix_uring_protocol::machines::stop::Stop;
 use felix_uring_protocol::machines::MonoTime;
 
 use super::host::{Host, Limits};
@@ -76,6 +77,7 @@ pub struct Context<H: Host> {
     pub state: Arc<SharedState>,
     pub write_counts: Arc<WriteCounts>,
     pub is_draining: bool,
+    pub(crate) stop: Stop,
 
     pub started: Instant,
     /// The time of this turn, in the three forms it is needed in.
@@ -138,6 +140,7 @@ impl<H: Host> Context<H> {
             write_counts: pace.map(|it| Arc::clone(&it.writes)).unwrap_or_default(),
             state: setup.state,
             is_draining: false,
+            stop: Stop::default(),
             started: now,
             now,
             mono: MonoTime::ZERO,
@@ -184,6 +187,9 @@ impl<H: Host> Context<H> {
         let earlier = std::mem::replace(&mut self.routes, Arc::new(routes));
         self.routes_version += 1;
         let catalog = self.routes.catalog();
+        if catalog.is_stopping() {
+            self.stop.begin(self.mono, self.settings.drain_patience);
+        }
         if self.index == 0 {
             self.state.agreement.keys.on_catalog(catalog);
         }

@@ -100,6 +100,9 @@ impl Forwards {
 
     /// Queues or refuses a write that [`Self::try_admit`] has not admitted.
     pub(super) fn wait_for_room(&mut self, cx: &mut Context<impl Host>, forward: Unsent) {
+        if self.is_too_late(cx, &forward.target.node) {
+            return self.shed(cx, forward, ForwardFailure::Stopping);
+        }
         let shard = &forward.body.shard_id;
         let bytes = forward.bytes();
         let cap = cx.cap(cx.settings.link_limits.in_flight_bytes as usize);

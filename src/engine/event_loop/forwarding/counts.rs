@@ -52,6 +52,8 @@ pub(super) fn count_end(metrics: &CoreMetrics, body: &ForwardBody, end: &Forward
         // Its attempts were counted as shed or unreachable.
         ForwardFailure::Refused(Refused::NotSent(_)) => {}
         ForwardFailure::QueueFull | ForwardFailure::Overdue => metrics.forwards_shed.add(requests),
+        // It is counted among the requests that were refused as `draining`.
+        ForwardFailure::Stopping => {}
         ForwardFailure::Indeterminate(cause) => metrics
             .forwards_unknown
             .add(unknown_label(*cause), requests),

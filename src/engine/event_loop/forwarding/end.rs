@@ -1,6 +1,6 @@
 //! How a forward ends, and what its client is told of a failure.
 
-use felix_uring_protocol::machines::client_code::{of_indeterminate, of_refused};
+use felix_uring_protocol::machines::client_code::{draining, of_indeterminate, of_refused};
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::forward::ForwardOp;
 use felix_uring_protocol::machines::outcome::{
@@ -33,6 +33,8 @@ pub(crate) enum ForwardFailure {
     QueueFull,
     /// It has waited so long that an answer might not reach its client in time.
     Overdue,
+    /// This broker might end before the answer.
+    Stopping,
 }
 
 impl ForwardFailure {
@@ -41,6 +43,7 @@ impl ForwardFailure {
             Self::Refused(refused) => return of_refused(refused),
             Self::Indeterminate(cause) => return of_indeterminate(op, *cause),
             Self::Declined(failure) => return failure.to_client(op.is_write()),
+            Self::Stopping => return draining(),
             Self::QueueFull => {
                 "too much waits for the owner (peer-in-flight-bytes), which answers too slowly; send less"
             }

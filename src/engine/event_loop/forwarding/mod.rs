@@ -13,6 +13,7 @@ mod end;
 mod order;
 mod pending;
 mod run;
+mod stop;
 
 use std::collections::VecDeque;
 
@@ -27,6 +28,7 @@ use felix_uring_protocol::machines::forward_order::Turn;
 use felix_uring_protocol::machines::outcome::{
     ForwardKind, IndeterminateCause, PeerCode, PeerError, Refused, SendResult, Target, UnknownCause,
 };
+use felix_uring_protocol::machines::ownership::SHUTTING_DOWN;
 use felix_uring_protocol::machines::peer::Placed;
 
 use super::context::{Alarm, Context, Failure, Reply, Response, Slots, Timer};
@@ -53,6 +55,8 @@ pub(super) struct Forwards {
     opening_rounds: u8,
     /// Owners that have refused kind 34 since the last housekeeping.
     unversioned: NameSet<NodeId>,
+    /// Owners to which this stopping broker sends nothing more.
+    late_owners: NameSet<NodeId>,
     /// One allocation serves the frame heads of many forwards.
     scratch: BytesMut,
 }
@@ -68,6 +72,7 @@ impl Forwards {
             finished: VecDeque::new(),
             opening_rounds: 0,
             unversioned: NameSet::default(),
+            late_owners: NameSet::default(),
             scratch: BytesMut::with_capacity(64 << 10),
         }
     }
@@ -182,6 +187,9 @@ impl Forwards {
     ) {
         match (step, self.pending.get_mut(id)) {
             (Step::Nothing, _) | (_, None) => {}
+            (Step::WaitUntil(_), _) if cx.is_draining => {
+                self.give_up(cx, id, ForwardFailure::Stopping)
+            }
             (Step::WaitUntil(at), _) => cx.timers.push(at, Timer::Forward { token: id }),
             (Step::Finish(outcome), _) => self.finish(cx, id, end::of_outcome(outcome)),
             (Step::Send { target, kind }, Some(pending)) => {
@@ -203,6 +211,10 @@ impl Forwards {
         kind: ForwardKind,
         turn: Turn,
     ) {
+        let is_too_late = |pending: &Pending| self.is_too_late(cx, &pending.target.node);
+        if cx.stop.has_begun() && self.pending.get(id).is_some_and(is_too_late) {
+            return self.give_up(cx, id, ForwardFailure::Stopping);
+        }
         let Some(pending) = self.pending.get_mut(id) else {
             return;
         };
@@ -331,6 +343,9 @@ impl Forwards {
             links.release_place(place);
         }
         if let SendResult::Error(error) = &result {
+            if error.code == PeerCode::Overload && &*error.detail == SHUTTING_DOWN {
+                links.note_stopping(&pending.target.node);
+            }
             if let Some(failure) = end::declined_by(pending.body.op(), error) {
                 return self.give_up(cx, id, ForwardFailure::Declined(failure));
             }

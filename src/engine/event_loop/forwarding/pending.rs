@@ -102,7 +102,7 @@ impl Pending {
     ) -> Result<(LinkId, Option<Placed>), NotSentCause> {
         let link = links.open(cx, &self.target.node);
         let link = link.ok_or(NotSentCause::UnknownPeer)?;
-        if links.is_silent(link) {
+        if !links.takes_forwards(link) {
             return Err(NotSentCause::Unreachable);
         }
         let bytes = self.body.frame_bytes().ok_or(NotSentCause::Unencodable)?;

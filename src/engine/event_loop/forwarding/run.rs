@@ -232,12 +232,13 @@ impl Forwards {
         publish: Publish<'_>,
     ) {
         cx.metrics.forwards_in_flight.add(publish.batch.count());
-        let Some(link) = open.link_for(cx, links, &publish) else {
+        let route = publish.route;
+        let owner = cx.node_id(route.leader);
+        let link = open.link_for(cx, links, &publish);
+        let Some(link) = link.filter(|_| !self.is_too_late(cx, owner)) else {
             let forward = publish.alone(cx, open.sender);
             return self.offer(cx, links, leader, forward);
         };
-        let route = publish.route;
-        let owner = cx.node_id(route.leader);
         let bytes = publish.payloads.as_wire().len();
         let Some(Admitted(permit)) = self.try_admit(cx, &route.shard_id, owner, bytes) else {
             let forward = publish.alone(cx, open.sender);
@@ -396,6 +397,11 @@ impl Forwards {
 }
 
 impl SentRun {
+    /// To whom it was sent, and when.
+    pub(super) fn sent(&self) -> (&NodeId, MonoTime) {
+        (&self.content.owner, self.content.sent_at)
+    }
+
     /// How many entries have had no answer.
     pub(super) fn unanswered(&self) -> usize {
         self.waiting.iter().flatten().count()

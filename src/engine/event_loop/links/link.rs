@@ -71,6 +71,8 @@ pub(super) struct Connection {
     streams: [Option<(StreamId, FrameReader)>; ALL_STREAMS],
     pub runs: Support,
     pub multi_records: Support,
+    /// The peer is about to close the connection, so it gets no further forwards.
+    pub is_peer_stopping: bool,
     /// The credentials that each stream has carried.
     pub handles: [CredentialHandles; ALL_STREAMS],
 }
@@ -158,6 +160,7 @@ impl Link {
             streams: Default::default(),
             runs: Support::Unknown,
             multi_records: Support::Unknown,
+            is_peer_stopping: false,
             handles: Default::default(),
         });
         Some(id)

@@ -49,6 +49,15 @@ impl Links {
         }
     }
 
+    /// A forward to a peer that is silent or about to close the connection would end with an unknown outcome.
+    #[inline]
+    pub(crate) fn takes_forwards(&self, id: super::LinkId) -> bool {
+        self.links.get(id.0).is_none_or(|link| {
+            let is_stopping = link.conn.as_ref().is_some_and(|conn| conn.is_peer_stopping);
+            !is_stopping && !link.liveness.heartbeat.is_silent()
+        })
+    }
+
     /// A request to such a peer would only end with an unknown outcome.
     pub(crate) fn is_silent(&self, id: super::LinkId) -> bool {
         self.links

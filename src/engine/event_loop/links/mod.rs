@@ -168,6 +168,21 @@ impl Links {
             .is_some_and(|link| link.machine.phase() == LinkPhase::Up)
     }
 
+    pub(super) fn is_up_to(&self, node: &NodeId) -> bool {
+        self.by_node.get(node).is_some_and(|id| self.is_up(*id))
+    }
+
+    /// The broker has refused a forward because it is stopping. It closes the connection once no more of them come.
+    pub(super) fn note_stopping(&mut self, node: &NodeId) {
+        let link = self
+            .by_node
+            .get(node)
+            .and_then(|id| self.links.get_mut(id.0));
+        if let Some(conn) = link.and_then(|link| link.conn.as_mut()) {
+            conn.is_peer_stopping = true;
+        }
+    }
+
     /// Queues a request. A refusal comes back as its result.
     pub(super) fn request(
         &mut self,

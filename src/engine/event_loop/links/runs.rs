@@ -45,7 +45,7 @@ impl Links {
     pub(crate) fn link_for_runs(&self, node: &NodeId) -> Option<LinkId> {
         let id = *self.by_node.get(node)?;
         let conn = self.links.get(id.0)?.conn.as_ref()?;
-        (conn.runs == Support::Confirmed && !self.is_silent(id)).then_some(id)
+        (conn.runs == Support::Confirmed && self.takes_forwards(id)).then_some(id)
     }
 
     /// Puts a run in flight and writes it. `None` if the link cannot do that at once; nothing was sent then.

@@ -174,7 +174,7 @@ impl<H: Host> PeerStream<'_, H> {
 
     #[inline]
     fn route_batch<'r>(
-        &self,
+        &mut self,
         stream: Option<&'r StreamRoute>,
         names: &[Text; 3],
         body: &Bytes,

@@ -124,6 +124,7 @@ impl<H: Host> PeerStream<'_, H> {
         let route = route.map_err(Denial::Refuse)?;
         let cx = &mut *self.cx;
         let load = if cx.is_draining {
+            cx.stop.on_request(cx.mono);
             Load::Shedding
         } else {
             Load::Normal

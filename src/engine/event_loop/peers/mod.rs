@@ -251,6 +251,10 @@ impl Peers {
         self.conns.contains_key(&conn)
     }
 
+    pub(super) fn conn_ids(&self) -> impl Iterator<Item = ConnId> + '_ {
+        self.conns.keys().copied()
+    }
+
     pub(super) fn connections(&self) -> usize {
         self.conns.len()
     }

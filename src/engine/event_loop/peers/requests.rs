@@ -157,9 +157,35 @@ impl<H: Host> PeerStream<'_, H> {
         self.refuse(kind, id, (PeerCode::Malformed, &error.to_string()));
     }
 
-    pub(super) fn check_replication_room(&self, bytes: usize) -> Result<(), PeerRefusal<'static>> {
-        // A leader that keeps shipping would keep a stopping broker alive.
-        if self.cx.is_draining {
+    /// A leader that keeps shipping would keep a stopping broker alive, so that follows only for a moment. But brokers
+    /// that stop together need each other for the writes that they have accepted.
+    #[cold]
+    fn follows_while_draining(&mut self) -> bool {
+        let cx = &mut *self.cx;
+        if cx.stop.is_starting_to_drain(cx.mono) {
+            let mut registered = cx
+                .routes
+                .catalog()
+                .view()
+                .into_iter()
+                .flat_map(|view| &view.live);
+            let peer = self.conn.handshake.peer();
+            if registered.any(|(node, live)| live.stopping && Some(node.as_str()) == peer) {
+                cx.stop.on_request(cx.mono);
+            }
+            // Once all cores have finished, the shard's core may end at any moment and leave the request unanswered.
+            if cx.state.stopping_cores.finished() < usize::from(cx.settings.cores) {
+                return true;
+            }
+        }
+        cx.state.stopping_cores.is_any_awaiting_peers()
+    }
+
+    pub(super) fn check_replication_room(
+        &mut self,
+        bytes: usize,
+    ) -> Result<(), PeerRefusal<'static>> {
+        if self.cx.is_draining && !self.follows_while_draining() {
             return Err((PeerCode::Unavailable, "this broker is stopping"));
         }
         // One batch is taken whatever its size.

@@ -61,6 +61,10 @@ pub enum Load {
     Shedding,
 }
 
+/// The detail by which a forwarder tells a stopping owner from an overloaded one.
+#[doc(hidden)]
+pub const SHUTTING_DOWN: &str = "the broker is shutting down";
+
 /// The result of checking the client's credential.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum CredentialVerdict {
@@ -124,7 +128,7 @@ pub fn admit_forward(
     }
     match load {
         Load::Normal => {}
-        Load::Shedding => return refuse(PeerCode::Overload, "the broker is shutting down"),
+        Load::Shedding => return refuse(PeerCode::Overload, SHUTTING_DOWN),
     }
     match check_credential() {
         CredentialVerdict::Allowed => ForwardAdmission::Serve,

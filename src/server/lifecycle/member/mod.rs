@@ -14,6 +14,7 @@ use felix_uring_protocol::catalog::etcd::remembered::{Listeners, Remembered};
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::guard::Identity;
 use felix_uring_protocol::catalog::Catalog;
+use felix_uring_protocol::ids::NodeId;
 use shard_executor::InboxSender;
 use storage_uring::RecoveredSet;
 use tokio::sync::watch;
@@ -222,6 +223,14 @@ impl Membership {
                 "not every shard was handed over in time; the rest fails over"
             );
         }
+    }
+
+    /// Whether a broker other than `me` runs and is not stopping.
+    pub(super) fn is_another_staying(&self, me: &NodeId) -> bool {
+        let report = self.reports.borrow();
+        let view = report.catalog.as_deref().and_then(Catalog::view);
+        let mut registered = view.into_iter().flat_map(|view| &view.live);
+        registered.any(|(node, live)| node != me && !live.stopping)
     }
 
     /// After the cores have stopped. A registration that cannot be ended expires.

@@ -176,7 +176,7 @@ impl Held {
         queue.until.get_or_insert(cx.mono + MAX_WAIT);
     }
 
-    fn refuse(&mut self, cx: &mut Context<impl Host>, queue: &mut HeldQueue) {
+    pub(super) fn refuse(&mut self, cx: &mut Context<impl Host>, queue: &mut HeldQueue) {
         for (ticket, _) in self.take(queue) {
             cx.reply(ticket, Err(Failure::NotReady));
         }

@@ -12,7 +12,8 @@
 use std::ops::{Deref, DerefMut, Range};
 use std::sync::Arc;
 
-use felix_uring_protocol::ids::{Generation, ShardId};
+use felix_uring_protocol::catalog::etcd::shard::min_in_sync;
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use felix_uring_protocol::machines::replication::leader::{
     HeldBackBy, OpeningPhase, QuorumWaits, Readable, ShownMark,
 };
@@ -319,6 +320,36 @@ impl LedShard {
 impl Leader {
     pub(crate) fn with<'a, H: Host>(&'a mut self, cx: &'a mut Context<H>) -> Leading<'a, H> {
         Leading { cx, leader: self }
+    }
+
+    /// For a stop: answers the requests of the shards that have too few followers left for a majority, as their
+    /// timeouts would.
+    pub(crate) fn end_waits_without_majority<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        is_connected: impl Fn(&NodeId) -> bool,
+    ) {
+        for id in self.shards.tokens() {
+            let Some(led) = self.shards.get_mut(id) else {
+                continue;
+            };
+            let followers = &led.assignment.followers;
+            let joining = state_of(&cx.routes, &led.shard).map_or(&[][..], |state| &state.joining);
+            let counted = followers.iter().filter(|node| !joining.contains(node));
+            let needed = min_in_sync(1 + counted.clone().count());
+            let left =
+                counted.filter(|node| is_connected(node) && !self.unreachable.contains(*node));
+            if left.count() >= needed {
+                continue;
+            }
+            while let Some(reply) = led.waits.iter_mut().find_map(QuorumWaits::pop_any) {
+                cx.metrics.quorum_timeouts.inc();
+                reply.fail(cx, Failure::QuorumTimeout, Failure::NotReady);
+            }
+            for queue in &mut led.held {
+                self.held.refuse(cx, queue);
+            }
+        }
     }
 
     /// What readers of a log may see.
