@@ -35,6 +35,10 @@ pub(super) struct Tenancy {
     pub has_scaled_limits: bool,
     /// Replaces every broker's `peer-inbound-in-flight`.
     pub peer_inbound_in_flight: Option<usize>,
+    /// Replaces the memory that a core has for the keys of caches, at each broker's next start.
+    pub cache_index_bytes: Option<usize>,
+    /// What each read of a disk takes in addition.
+    pub read_delay_us: u64,
     /// The bytes that each core's disk writes in a second, by broker. Without an entry, the size of a write costs no time.
     pub disk_rates: Vec<u64>,
     /// How many more of the workload's requests come before the revocation.
@@ -54,6 +58,8 @@ impl Tenancy {
             has_narrow_windows: false,
             has_scaled_limits: false,
             peer_inbound_in_flight: None,
+            cache_index_bytes: None,
+            read_delay_us: 0,
             disk_rates: Vec::new(),
             until_revocation: None,
             next_id: FIRST_ID,

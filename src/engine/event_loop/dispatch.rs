@@ -13,6 +13,7 @@ use super::context::{
 };
 use super::groups::GroupRequest;
 use super::host::{Decision, Host, Storage};
+use super::links::{FetchResult, Fetcher, NoAnswer};
 use super::logs::StreamRequest;
 use super::repair::Input;
 use super::replication::LinkState;
@@ -43,10 +44,25 @@ impl<H: Host> EventLoop<H> {
                     Ok(()) => self.groups.retry_waiting(cx, &mut self.caches),
                     Err(why) => self.groups.refuse_waiting(cx, why, |it| it.key.0 == shard),
                 }
-            } else if let Some((job, result)) = self.links.poll_fetched() {
-                self.handle_repair(job, Input::Fetched(result));
+            } else if let Some((fetcher, result)) = self.links.poll_fetched() {
+                self.handle_fetched(fetcher, result);
             } else {
                 return self.cx.end_slice();
+            }
+        }
+    }
+
+    fn handle_fetched(&mut self, fetcher: Fetcher, result: FetchResult) {
+        match fetcher {
+            Fetcher::Repair(job) => self.handle_repair(job, Input::Fetched(result)),
+            Fetcher::HandOver(token) => {
+                let is_over = match result {
+                    Ok(unloaded) => unloaded.base >= unloaded.next,
+                    // An older release loads a cache only once it leads.
+                    Err(NoAnswer::Unsupported) => true,
+                    Err(NoAnswer::Failed) => false,
+                };
+                self.leader.handle_load_answer(&mut self.cx, token, is_over);
             }
         }
     }

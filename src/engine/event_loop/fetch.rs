@@ -30,6 +30,17 @@ impl<H: Host> EventLoop<H> {
         shard: Arc<ShardId>,
         request: &FetchRequest,
     ) {
+        if request.form == FetchForm::Unloaded {
+            let unloaded = self.caches.unloaded(&mut self.cx, &shard);
+            let answer = FetchAnswer {
+                base: unloaded.start,
+                next: unloaded.end,
+                ..FetchAnswer::default()
+            };
+            return self
+                .cx
+                .reply(ticket, Ok(Response::Fetched(Box::new(answer))));
+        }
         let name = log_name(&shard, log_kind(request.log));
         let held = self
             .cx

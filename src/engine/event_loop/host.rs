@@ -142,6 +142,8 @@ pub struct Limits {
     pub subscriptions: SubscriptionLimits,
     /// Bytes of cache values that one core keeps in memory.
     pub cache_value_bytes: usize,
+    /// The same for their keys.
+    pub cache_index_bytes: usize,
     pub stream_index: IndexLimits,
     /// Whether compaction may keep the versions of cache keys, which older brokers cannot read.
     pub copies_keep_versions: bool,
@@ -181,6 +183,7 @@ impl Default for Limits {
             lease: Duration::from_millis(1500),
             subscriptions: SubscriptionLimits::default(),
             cache_value_bytes: felix_uring_protocol::limits::CACHE_VALUE_BYTES_PER_CORE,
+            cache_index_bytes: felix_uring_protocol::limits::CACHE_INDEX_BYTES_PER_CORE,
             stream_index: IndexLimits::default(),
             copies_keep_versions: true,
             value_compaction: CompactionLimits::VALUES,

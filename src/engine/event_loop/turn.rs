@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::context::{Control, CoreMessage, Ticket, Timer};
+use super::links::Fetcher;
 use crate::event_loop::host::{Host, Mesh, Network, Storage};
 use crate::event_loop::internal_fault::internal_fault;
 
@@ -81,6 +82,11 @@ impl<H: Host> EventLoop<H> {
         if self.leader.has_held_batches() {
             is_busy |= self.send_catch_up();
         }
+        while let Some((node, token, request)) = self.leader.poll_load_request() {
+            self.links
+                .fetch(&mut self.cx, &node, Fetcher::HandOver(token), request);
+        }
+        self.caches.load_standbys(&mut self.cx, &self.follower);
         self.caches.preload(&mut self.leader.with(&mut self.cx));
         if self.caches.is_compaction_due() {
             self.caches.compact(&mut self.leader.with(&mut self.cx));
@@ -116,6 +122,7 @@ impl<H: Host> EventLoop<H> {
         self.peers.resume(&mut self.cx);
         is_busy |= self.resume_clients();
         self.cx.port.flush_wakes();
+        is_busy |= self.caches.free_discarded();
         if is_housekeeping && H::PUBLISHES_STATUS {
             self.report();
         }
@@ -131,6 +138,7 @@ impl<H: Host> EventLoop<H> {
             || self.caches.is_compaction_due()
             || self.links.has_work()
             || self.leader.has_woken_queue()
+            || self.leader.has_load_requests()
     }
 
     /// Sends the held batches of lagging followers whose turn has come. True if more wait only for the next turn.

@@ -306,6 +306,9 @@ impl Core {
         if let Some(requests) = env.tenancy.peer_inbound_in_flight {
             settings.peer_inbound_in_flight = requests;
         }
+        if let Some(bytes) = env.tenancy.cache_index_bytes {
+            limits.cache_index_bytes = bytes;
+        }
         let setup = Setup {
             index: self.at.core as u16,
             settings: settings.into(),
@@ -434,7 +437,11 @@ impl Core {
                 .random
                 .disk
                 .below(if is_slow { 2_000_000 } else { 3_000 });
-            env.to_core(takes_us, self.at, CoreInput::DiskRead);
+            env.to_core(
+                takes_us + env.tenancy.read_delay_us,
+                self.at,
+                CoreInput::DiskRead,
+            );
         }
     }
 

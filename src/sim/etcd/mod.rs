@@ -148,6 +148,14 @@ impl Env {
         self.put(&Key::Spec(name), &spec);
     }
 
+    /// Lets leaders return to their preferred brokers.
+    pub(super) fn set_return_after_s(&mut self, seconds: u64) {
+        let stored = self.etcd.view.cluster.as_deref();
+        let mut cluster = stored.expect("the run is on etcd").clone();
+        cluster.limits.return_after_s = seconds;
+        self.put(&Key::Cluster, &cluster);
+    }
+
     pub(super) fn revoke_in_store(&mut self) {
         for (id, tenant) in self.etcd.view.tenants.clone() {
             let mut tenant = TenantKeys::clone(&tenant);

@@ -39,6 +39,7 @@ mod catch_up;
 mod deposed;
 mod failover;
 mod fairness;
+mod hand_overs;
 mod histories;
 mod linger;
 mod networks;
@@ -62,6 +63,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
         .chain(catch_up::ALL)
         .chain(failover::ALL)
         .chain(fairness::ALL)
+        .chain(hand_overs::ALL)
         .chain(histories::ALL)
         .chain(linger::ALL)
         .chain(networks::ALL)

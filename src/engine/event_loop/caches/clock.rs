@@ -21,7 +21,10 @@ impl Caches {
             let by_ms = settled_ms - std::mem::replace(&mut clock.settled_ms, settled_ms);
             let indexes = self.caches.values_mut().map(|it| it.index.values_mut());
             indexes.flatten().for_each(|it| it.on_clock_set(by_ms));
+            // Their records would have expiry times from both sides of the step.
+            self.abandon_standbys(None, "the clock was set");
         }
+        let clock = &mut self.clock;
         // An adjustment brings no entry back.
         if !(now_ms..now_ms + ADJUSTED_MS).contains(&clock.latest_ms) {
             clock.latest_ms = now_ms;

@@ -11,7 +11,7 @@ use felix_uring_protocol::machines::cache::record::ValueRecord;
 use felix_uring_protocol::machines::cache::{CacheLog, CacheReply, LogIndex};
 use storage_uring::{LogError, LogKind, LogRef, ReadError};
 
-use super::{Admitted, Cache, CacheKey, Caches, Done, Memory};
+use super::{Admitted, Cache, CacheKey, Caches, Done};
 use crate::event_loop::context::{log_name, Context, Failure, ReadResult, Reader};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
@@ -33,6 +33,7 @@ pub(super) struct Loading {
 /// What a disk read is for.
 pub(super) enum Purpose {
     Load,
+    Standby(CacheKey),
     Compaction(u64),
     Value(ValueRead),
 }
@@ -154,6 +155,7 @@ impl Caches {
 
     /// Records of the log were replaced, so its index is read again at the next request.
     pub(crate) fn reload(&mut self, cx: &mut Leading<impl Host>, log: LogRef) {
+        self.abandon_standbys(Some(log), "records of its log were replaced");
         if let Some(cache) = self.caches.get_mut(&log) {
             cache.is_stale = true;
             self.compact(cx);
@@ -173,24 +175,16 @@ impl Caches {
         if cx.has_failed(shard) {
             return Err(Failure::LogFailed);
         }
+        if !self.standbys.is_empty() {
+            self.adopt_standby(cx, key);
+        }
         let log = match self.by_key.get(key) {
             Some(log) => *log,
             None => cx.open_log(shard, log_kind(*kind))?,
         };
         let cache = self.caches.entry(log).or_insert_with(|| {
             self.by_key.insert(key.clone(), log);
-            Cache {
-                shard: Arc::clone(shard),
-                kind: *kind,
-                tenant: cx.tenant(&shard.tenant),
-                chores: Default::default(),
-                index: LogIndex::new(*kind, cx.storage.base(log)),
-                loading: None,
-                is_stale: false,
-                queues: Default::default(),
-                conditional_end: 0,
-                memory: Memory::default(),
-            }
+            Cache::new(cx, shard, *kind, log)
         });
         if let Some(loading) = &mut cache.loading {
             // The first request for a preloading cache waits as long as one that starts the load.
@@ -230,6 +224,7 @@ impl Caches {
     pub(crate) fn handle_read(&mut self, cx: &mut Leading<impl Host>, id: u64, read: ReadResult) {
         match self.reads.remove(id) {
             Some((log, Purpose::Load)) => self.handle_chunk(cx, log, read),
+            Some((_, Purpose::Standby(key))) => self.handle_standby_read(cx, &key, id, read),
             Some((_, Purpose::Compaction(pass))) => self.handle_compaction_read(cx, pass, read),
             Some((_, Purpose::Value(of))) => self.handle_value(cx, of, read),
             None => {}
@@ -241,10 +236,17 @@ impl Caches {
             return;
         };
         let replayed = cache.replay(cx, log, read);
-        let (tenant, is_stale) = (cache.tenant, cache.is_stale);
+        let tenant = cache.tenant;
+        // Groups wait for their logs elsewhere.
+        let is_awaited = cache.shard.kind == ShardKind::Stream
+            || cache
+                .loading
+                .as_ref()
+                .is_some_and(|loading| !loading.waiting.is_empty());
+        let is_useless = !is_awaited && (cache.is_stale || cx.is_draining);
         self.account(cx, log);
-        let is_unwanted = self.preloads.running.contains(&log)
-            && (is_stale || !self.has_room_to_preload(cx, tenant));
+        let is_unwanted = is_useless
+            || (self.preloads.running.contains(&log) && !self.has_room_to_preload(cx, tenant));
         let Some(cache) = self.caches.get_mut(&log) else {
             return;
         };

@@ -1,6 +1,6 @@
 //! The memory of a core's caches, by tenant.
 
-use felix_uring_protocol::limits::{CACHE_INDEX_BYTES_PER_CORE, MAX_STORED_GROUPS_PER_CORE};
+use felix_uring_protocol::limits::MAX_STORED_GROUPS_PER_CORE;
 use felix_uring_protocol::machines::cache::CacheLog;
 use felix_uring_protocol::machines::shares::{Pool, Tenant};
 use storage_uring::LogRef;
@@ -57,6 +57,15 @@ impl Totals {
         self.replace(cache, new);
     }
 
+    /// Counts a standby, whose values get only the room that the caches in use leave.
+    pub(super) fn fit(&mut self, cache: &mut Cache, max_value_bytes: usize) {
+        self.recount(cache);
+        self.evict(
+            cache,
+            self.value_bytes.total().saturating_sub(max_value_bytes),
+        );
+    }
+
     fn evict(&mut self, cache: &mut Cache, bytes: usize) {
         if let (CacheLog::Values, Some(index)) = (cache.kind, cache.index.values_mut()) {
             index.evict(bytes);
@@ -68,7 +77,7 @@ impl Totals {
 impl Caches {
     /// Whether the tenant may add no key to a log of this kind. What groups write has limits of its own.
     pub(super) fn is_full(&self, cx: &Context<impl Host>, tenant: Tenant, kind: CacheLog) -> bool {
-        let cap = cx.cap(CACHE_INDEX_BYTES_PER_CORE);
+        let cap = cx.cap(cx.limits.cache_index_bytes);
         let cap = match kind {
             CacheLog::Values | CacheLog::Counters => cap,
             // Room that no cache can take.

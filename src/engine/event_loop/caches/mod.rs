@@ -17,6 +17,7 @@ mod load;
 mod memory;
 mod preload;
 mod scans;
+mod standby;
 
 use std::sync::Arc;
 
@@ -49,6 +50,9 @@ pub(crate) struct Caches {
     writes: Slots<(Staged, Option<Asker>)>,
     reads: Slots<(LogRef, load::Purpose)>,
     preloads: preload::Preloads,
+    standbys: standby::Standbys,
+    /// Indexes that are no longer used, and are freed a little in each turn.
+    discarded: Vec<LogIndex>,
     /// Shards of which a load has ended.
     loaded: Vec<(Arc<ShardId>, Result<(), Failure>)>,
     compactions: compact::Compactions,
@@ -94,6 +98,21 @@ struct Done {
 type Asker = (Ticket, bool);
 
 impl Cache {
+    fn new(cx: &Context<impl Host>, shard: &Arc<ShardId>, kind: CacheLog, log: LogRef) -> Self {
+        Self {
+            shard: Arc::clone(shard),
+            kind,
+            tenant: cx.tenant(&shard.tenant),
+            chores: Default::default(),
+            index: LogIndex::new(kind, cx.storage.base(log)),
+            loading: None,
+            is_stale: false,
+            queues: Default::default(),
+            conditional_end: 0,
+            memory: Memory::default(),
+        }
+    }
+
     /// The generation under which expiry and compaction may write now.
     fn writable(&self, cx: &Leading<impl Host>) -> Option<Generation> {
         let is_current = self.loading.is_none() && !self.is_stale;
@@ -364,6 +383,7 @@ impl Caches {
         }
         self.fail_lost_reads(cx);
         self.plan_preloads(cx);
+        self.plan_standbys(cx);
         for log in moved {
             self.remove(cx, log);
         }
@@ -376,9 +396,27 @@ impl Caches {
             for admitted in cache.queues.drain().flat_map(|(_, queue)| queue) {
                 cx.reply(admitted.ticket, Err(Failure::NotReady));
             }
-            self.memory.replace(&mut cache, Memory::default());
-            self.by_key.remove(&(cache.shard, cache.kind));
+            self.by_key.remove(&(Arc::clone(&cache.shard), cache.kind));
+            self.discard(cache);
         }
+    }
+
+    fn discard(&mut self, mut cache: Cache) {
+        self.memory.replace(&mut cache, Memory::default());
+        self.discarded.push(cache.index);
+    }
+
+    /// Call it after the flush of each turn, so that the requests of a shard that has moved do not wait for it. Returns
+    /// whether more is left.
+    #[inline]
+    pub(super) fn free_discarded(&mut self) -> bool {
+        while let Some(index) = self.discarded.last_mut() {
+            if index.free_some() {
+                return true;
+            }
+            self.discarded.pop();
+        }
+        false
     }
 
     pub(super) fn index(&self, key: &CacheKey) -> Option<&LogIndex> {

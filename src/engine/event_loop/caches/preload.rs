@@ -7,18 +7,18 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use felix_uring_protocol::ids::{ShardId, ShardKind};
-use felix_uring_protocol::limits::CACHE_INDEX_BYTES_PER_CORE;
 use felix_uring_protocol::machines::cache::CacheLog;
 use felix_uring_protocol::machines::shares::Tenant;
 use storage_uring::LogRef;
 
 use super::load::log_kind;
+use super::standby::Standby;
 use super::{CacheKey, Caches};
 use crate::event_loop::context::{log_name, Context};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
 
-const MAX_PRELOADS: usize = 2;
+pub(super) const MAX_PRELOADS: usize = 2;
 
 #[derive(Default)]
 pub(super) struct Preloads {
@@ -53,7 +53,7 @@ impl Caches {
     }
 
     pub(super) fn has_room_to_preload(&self, cx: &Context<impl Host>, tenant: Tenant) -> bool {
-        let cap = cx.cap(CACHE_INDEX_BYTES_PER_CORE / 2);
+        let cap = cx.cap(cx.limits.cache_index_bytes / 2);
         self.memory.index_bytes.has_room(tenant, cap)
     }
 
@@ -74,6 +74,9 @@ impl Caches {
             };
             if cx.open_generation(&key.0).is_none() {
                 self.preloads.unopened.push(key);
+            } else if self.standbys.get(&key).is_some_and(Standby::is_loaded) {
+                // What is left of its load needs little memory. A failure is reported to the requests that meet it.
+                let _ = self.open(cx, &key);
             } else if !self.by_key.contains_key(&key)
                 && self.has_room_to_preload(cx, cx.tenant(&key.0.tenant))
             {
@@ -83,6 +86,8 @@ impl Caches {
                     .filter(|(_, cache)| cache.loading.is_some())
                     .map(|it| it.0);
                 self.preloads.running.extend(loading);
+            } else {
+                self.discard_standby(&key);
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Requests for the offsets and records of other replicas. Their number is bounded by the repairs that run at once.
+//! Requests for the offsets and records of other replicas. Their number is bounded by the repairs and hand-overs that
+//! run at once.
 
 use std::collections::VecDeque;
 
@@ -24,12 +25,19 @@ pub(crate) enum NoAnswer {
     Failed,
 }
 
+/// Who waits for a fetch, by its own token.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Fetcher {
+    Repair(u64),
+    HandOver(u64),
+}
+
 pub(crate) type FetchResult = Result<FetchAnswer, NoAnswer>;
 
 #[derive(Default)]
 pub(super) struct Fetches {
-    in_flight: Slots<(u64, FetchRequest)>,
-    ended: VecDeque<(u64, FetchResult)>,
+    in_flight: Slots<(Fetcher, FetchRequest)>,
+    ended: VecDeque<(Fetcher, FetchResult)>,
 }
 
 impl Fetches {
@@ -67,7 +75,7 @@ impl Links {
         &mut self,
         cx: &mut Context<impl Host>,
         node: &NodeId,
-        token: u64,
+        token: Fetcher,
         request: FetchRequest,
     ) {
         let Some(link) = self.open(cx, node) else {
@@ -81,7 +89,7 @@ impl Links {
         );
     }
 
-    pub(crate) fn poll_fetched(&mut self) -> Option<(u64, FetchResult)> {
+    pub(crate) fn poll_fetched(&mut self) -> Option<(Fetcher, FetchResult)> {
         self.fetches.ended.pop_front()
     }
 }

@@ -35,7 +35,7 @@ use crate::shared::PeerSnapshot;
 use crate::transport::{CloseReason, ConnId, StreamId};
 use link::{Link, Support, PROBE_BYTES};
 
-pub(super) use fetches::{FetchResult, NoAnswer};
+pub(super) use fetches::{FetchResult, Fetcher, NoAnswer};
 pub(super) use places::LinkPlace;
 pub(super) use runs::OutgoingRun;
 

@@ -58,10 +58,14 @@ impl<H: Host> PeerStream<'_, H> {
             let detail = "only a replica or a certified peer may read a log; set internal-tls-cert on the brokers";
             return self.refuse(KIND, id, (PeerCode::Unauthorized, detail));
         }
-        match self.check_replication_room(BLOCK_BYTES) {
-            Ok(()) => {
-                self.submit_unrouted(id, &shard, log, Work::Fetch(Box::new(request)), BLOCK_BYTES)
-            }
+        // A stop asks about hundreds of shards at once, and those answers have no records.
+        let bytes = if request.form == FetchForm::Unloaded {
+            0
+        } else {
+            BLOCK_BYTES
+        };
+        match self.check_replication_room(bytes) {
+            Ok(()) => self.submit_unrouted(id, &shard, log, Work::Fetch(Box::new(request)), bytes),
             Err(refusal) => self.refuse(KIND, id, refusal),
         }
     }

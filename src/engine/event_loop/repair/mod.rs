@@ -30,7 +30,7 @@ use storage_uring::{Completion, LogRef, Loss};
 
 use super::context::{shard_of, ReadResult, Reader};
 use super::host::{Host, Storage};
-use super::links::{FetchResult, NoAnswer};
+use super::links::{FetchResult, Fetcher, NoAnswer};
 use super::replication::{held_log, log_kind};
 use super::EventLoop;
 
@@ -293,7 +293,8 @@ impl<H: Host> EventLoop<H> {
     ) -> Option<()> {
         let shard = ShardRef::of(&job.key.shard, job.generation).ok()?;
         let request = FetchRequest::new(CorrelationId(0), shard, job.key.log, form, offsets);
-        self.links.fetch(&mut self.cx, node, job.id, request);
+        self.links
+            .fetch(&mut self.cx, node, Fetcher::Repair(job.id), request);
         Some(())
     }
 }

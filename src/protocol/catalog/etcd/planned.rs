@@ -1,13 +1,17 @@
 //! What a stop, a drain or a move asks of a shard, and what it is waiting for.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::health::names;
 use super::later_fields::GOAL_IS_BALANCING;
 use super::shard::{min_in_sync, ShardState};
 use super::values::Intent;
 use super::view::View;
-use crate::ids::{NodeId, ShardId};
+use crate::ids::{NodeId, ShardId, ShardKind};
+
+/// How long a hand-over waits for its successor to load a cache. It is about twice what the keys of a full core take.
+pub(crate) const LOAD_PATIENCE: Duration = Duration::from_secs(60);
 
 /// The planned changes that concern one shard. The default is none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -53,6 +57,12 @@ impl ShardState {
         let target = self.target();
         target.iter().all(|node| self.replicas.contains(node))
             && !target.contains(&self.leader.node)
+    }
+
+    /// Whether the shard is a cache whose successor is in sync, and so may be loading it.
+    pub(super) fn may_await_load(&self, id: &ShardId) -> bool {
+        let is_in_sync = |node| self.is_in_sync(node);
+        id.kind == ShardKind::Cache && self.successor.as_ref().is_some_and(is_in_sync)
     }
 
     fn ordered_leader(&self) -> Option<&NodeId> {
@@ -131,7 +141,11 @@ impl View {
             return Some(format!("{leader} to open it"));
         }
         if let Some(successor) = &state.successor {
-            return Some(format!("{successor} to catch up and take over"));
+            return Some(if state.may_await_load(id) {
+                format!("{successor} to load the cache and take over")
+            } else {
+                format!("{successor} to catch up and take over")
+            });
         }
         if let Some(joining) = state.joining.first() {
             let blocked = self.all_blocked(id, state, &[joining]);

@@ -72,6 +72,11 @@ pub struct CounterIndex {
 }
 
 impl CounterIndex {
+    /// See [`super::LogIndex::free_some`].
+    pub(super) fn free_some(&mut self) -> bool {
+        self.sums.free_part()
+    }
+
     /// An index without counters, for a log whose first offset is `base`.
     pub fn new(base: u64) -> Self {
         Self {

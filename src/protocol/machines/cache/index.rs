@@ -138,6 +138,13 @@ impl LogIndex {
         either!(self, index => index.replay(offset, record))
     }
 
+    /// Frees about a millisecond's worth of an index that is no longer used, and that is good for nothing else afterwards.
+    /// Returns whether more is left. Dropping a million keys at once would stall the core.
+    #[doc(hidden)]
+    pub fn free_some(&mut self) -> bool {
+        either!(self, index => index.free_some())
+    }
+
     /// The fault, if a counter's final sum is out of range. Call it after the whole log has been replayed.
     pub fn fault(&self) -> Option<RecordFault> {
         match self {

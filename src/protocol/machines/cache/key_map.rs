@@ -182,6 +182,12 @@ impl<V> KeyMap<V> {
         Some(part.map(|(key, value)| (key.as_bytes(), value)))
     }
 
+    /// Frees one part of a map that is no longer used. Returns whether any is left.
+    pub(super) fn free_part(&mut self) -> bool {
+        self.parts.pop();
+        !self.parts.is_empty()
+    }
+
     /// The part that a key belongs to.
     pub(crate) fn place(&self, key: &[u8]) -> usize {
         match self.parts.len() {

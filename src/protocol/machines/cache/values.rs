@@ -29,6 +29,8 @@ const SWEEP_SLACK: usize = 64;
 const RESIDENT_OVERHEAD_BYTES: usize = 160;
 /// The memory of an entry in `CacheIndex::expiries`, not counting the heap allocation of a long key.
 const EXPIRY_BYTES: usize = 64;
+/// How much of the values, and of the expiries, one call of `free_some` frees.
+const FREED_BYTES: usize = 256 << 10;
 
 #[derive(Debug, Clone)]
 struct Entry {
@@ -485,6 +487,15 @@ impl CacheIndex {
             };
             self.evict_value(offset);
         }
+    }
+
+    /// See [`super::LogIndex::free_some`].
+    pub(super) fn free_some(&mut self) -> bool {
+        self.evict(FREED_BYTES);
+        for _ in 0..self.expiries.len().min(FREED_BYTES / EXPIRY_BYTES) {
+            self.expiries.pop_first();
+        }
+        self.entries.free_part() || self.resident_bytes > 0 || !self.expiries.is_empty()
     }
 
     /// Puts a value read from the log back into memory, if `offset` still holds the key's current value.

@@ -26,6 +26,9 @@ wire_codes! {
         NextLoss = 4,
         /// No records. The leader gives up the first of these lost records, and answers them as `base..next`.
         AcceptLoss = 5,
+        /// No records. The successor of a cache's leader answers the offsets that it has yet to load as `base..next`. The
+        /// range is empty once a hand-over has nothing to wait for.
+        Unloaded = 6,
     }
 }
 

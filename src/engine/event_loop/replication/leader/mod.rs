@@ -6,7 +6,7 @@
 //! * [`catch_up`]: how the backlog of a lagging follower gives way to publishers;
 //! * [`linger`]: when followers outside the in-sync set get their records;
 //! * [`commit`]: what the parts above may write, acknowledge and read;
-//! * [`shard_state`], [`admission`]: what a catalog on etcd adds;
+//! * [`shard_state`], [`admission`], [`successor`]: what a catalog on etcd adds;
 //! * [`report`]: what operators are told.
 //!
 //! A shard has a timer only while it waits for something.
@@ -30,6 +30,7 @@ mod report;
 mod shard_state;
 mod ship;
 mod stream;
+mod successor;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -57,6 +58,7 @@ pub(crate) use commit::{refusal, Leading};
 pub(crate) use frames::{batch_answers, Outgoing, FRAME_COST_BYTES};
 pub(crate) use shard_state::state_of;
 pub(crate) use ship::LinkState;
+pub(crate) use successor::is_slow_to_load;
 
 #[derive(Default)]
 pub(crate) struct Leader {
@@ -90,6 +92,7 @@ pub(crate) struct Leader {
     speeds: Speeds,
     /// Shards closed for a hand-over that had an input in this turn.
     draining: NameSet<u64>,
+    load_requests: successor::LoadRequests,
     numbers: shard_state::ProposalNumbers,
     older: admission::OlderReleases,
     /// What the member was last told of this core's storage.

@@ -93,6 +93,9 @@ impl LedShard {
     /// which followers are the faster ones.
     pub(super) fn update_plans<H: Host>(&mut self, cx: &Context<H>, speeds: &Speeds) {
         let catalog = cx.routes.catalog();
+        let has_successor =
+            state_of(&cx.routes, &self.shard).is_some_and(|state| state.successor.is_some());
+        let needs_load = has_successor && self.is_large_cache(cx);
         let (Some(machine), Some(view)) = (&mut self.machine, catalog.view()) else {
             return;
         };
@@ -100,6 +103,7 @@ impl LedShard {
             machine.on_planned_change(view.planned_change(state, catalog.is_stopping()));
         }
         machine.on_catalog_away(catalog.is_store_away());
+        machine.set_needs_load(needs_load, cx.stop.loads_until());
         let broker = |follower: FollowerIdx| self.followers[usize::from(follower.0)].broker;
         machine.on_speeds(|one, other| speeds.is_faster(broker(one), broker(other)));
     }
@@ -135,6 +139,7 @@ impl Leader {
         let Some(LedShard {
             shard,
             machine: Some(machine),
+            epoch,
             ..
         }) = self.shards.get_mut(id)
         else {
@@ -143,6 +148,9 @@ impl Leader {
         machine.review(cx.mono, |node| self.shipping.heard_at(node));
         if let Some((number, change)) = machine.poll_proposal() {
             propose(cx, shard, machine.generation(), number, change);
+        }
+        if let Some(successor) = machine.poll_load_request() {
+            self.load_requests.push(id, *epoch, successor);
         }
         if machine.is_draining() {
             self.draining.insert(id);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::leaders::{Leaders, DISKS_ARE_KNOWN};
 use super::Facts;
+use crate::catalog::etcd::planned::LOAD_PATIENCE;
 use crate::catalog::etcd::shard::{Goal, ShardState};
 use crate::catalog::etcd::values::{Intent, PlannerLimits, Spec};
 use crate::ids::{Generation, NodeId, ShardId};
@@ -250,8 +251,13 @@ impl<'a> Moves<'a> {
             // For a stop no other replica would be quicker, and a new attempt would cost time.
             let is_best = state.is_in_sync(successor)
                 && (self.facts.view.live.get(&state.leader.node)).is_some_and(|live| live.stopping);
-            if is_best || self.elapsed(id, Timer::HandingOver(state.generation)) < HANDOVER_TIMEOUT
-            {
+            // Another successor would have to load the cache from its start.
+            let timeout = if state.may_await_load(id) {
+                HANDOVER_TIMEOUT + LOAD_PATIENCE
+            } else {
+                HANDOVER_TIMEOUT
+            };
+            if is_best || self.elapsed(id, Timer::HandingOver(state.generation)) < timeout {
                 return None;
             }
             if !self.has_timer(id, |timer| *timer == Timer::HandOverFailed) {

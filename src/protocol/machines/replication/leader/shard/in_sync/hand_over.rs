@@ -2,16 +2,22 @@
 //!
 //! Invariant I63: once the leader has *proposed* the hand-over (sent it to etcd), etcd may store it at any time, so the
 //! shard serves nothing until a later report of in-sync replicas is stored, which cancels the hand-over.
+//!
+//! A cache is away until its new leader has loaded it, so the leader goes on serving while the successor does that.
 
 use std::time::Duration;
 
-use super::super::{ReportGate, ShardLeader};
+use super::super::{FollowerIdx, ReportGate, ShardLeader};
 use super::InSync;
 use crate::catalog::etcd::notice::Proposed;
+use crate::catalog::etcd::planned::LOAD_PATIENCE;
 use crate::machines::MonoTime;
 
 /// How long a hand-over attempt may take, and the pause before the next attempt.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// The bounds of the pause between two requests for the progress of a load.
+const MIN_LOAD_POLL: Duration = Duration::from_millis(10);
+const MAX_LOAD_POLL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Step {
@@ -28,6 +34,29 @@ pub(super) struct HandOver {
     step: Step,
     /// When the current attempt times out, or the pause between attempts ends.
     until: MonoTime,
+    /// The shard is a cache that takes long to load.
+    needs_load: bool,
+    /// When a stop has no more time for loads.
+    loads_until: Option<MonoTime>,
+    load: Option<Load>,
+    /// How long earlier successors were waited for in vain. A planner of an older release names another every 10 s.
+    waited_in_vain: Duration,
+}
+
+/// The wait for one successor to load the cache.
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct Load {
+    place: usize,
+    since: MonoTime,
+    step: LoadStep,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum LoadStep {
+    PausedUntil(MonoTime),
+    MustAsk,
+    Asked,
+    Over,
 }
 
 impl HandOver {
@@ -51,12 +80,48 @@ impl InSync {
         is_ready.then_some(place)
     }
 
+    /// Whether the hand-over still waits for the successor at `place` to load the cache.
+    fn awaits_load(&mut self, place: usize, now: MonoTime) -> bool {
+        if !self.hand_over.needs_load {
+            return false;
+        }
+        let mut load = self.hand_over.load.unwrap_or(Load {
+            place,
+            since: now,
+            step: LoadStep::MustAsk,
+        });
+        let end = load.since + LOAD_PATIENCE.saturating_sub(self.hand_over.waited_in_vain);
+        let end = self.hand_over.loads_until.map_or(end, |at| at.min(end));
+        if load.step == LoadStep::Over || self.is_due(end, now) {
+            load.step = LoadStep::Over;
+            self.hand_over.waited_in_vain = Duration::ZERO;
+        } else if matches!(load.step, LoadStep::PausedUntil(at) if self.is_due(at, now)) {
+            load.step = LoadStep::MustAsk;
+        }
+        self.hand_over.load = Some(load);
+        load.step != LoadStep::Over
+    }
+
+    /// A follower that is no longer the successor discards what it has loaded.
+    fn forget_withdrawn_load(&mut self, now: MonoTime) {
+        let is_withdrawn = |load: &mut Load| !self.followers[load.place].facts.is_successor;
+        let withdrawn = self.hand_over.load.take_if(is_withdrawn);
+        if let Some(load) = withdrawn.filter(|load| load.step != LoadStep::Over) {
+            self.hand_over.waited_in_vain += now.since(load.since);
+        }
+    }
+
     #[inline]
     pub(super) fn review_hand_over(&mut self, is_open: bool, now: MonoTime) {
-        let HandOver { step, until } = self.hand_over;
+        self.forget_withdrawn_load(now);
+        let HandOver { step, until, .. } = self.hand_over;
         let is_asked = self.followers.iter().any(|it| it.facts.is_successor);
         let step = match step {
-            Step::Idle if is_open && self.ready_successor().is_some() => {
+            Step::Idle if is_open && is_asked => {
+                let ready = self.ready_successor();
+                if ready.is_none_or(|place| self.awaits_load(place, now)) {
+                    return;
+                }
                 // A pause would waste the moment for which the writers were slowed.
                 let is_caught_up = self.lag_limit.as_ref().is_some_and(|it| it.is_caught_up());
                 let pause_ends = if is_caught_up { now } else { until };
@@ -75,8 +140,8 @@ impl InSync {
             Step::Withdrawing if self.pending.is_none() => Step::Idle,
             Step::Idle | Step::Draining | Step::Proposed | Step::Withdrawing => return,
         };
-        let until = now + TIMEOUT;
-        self.hand_over = HandOver { step, until };
+        self.hand_over.step = step;
+        self.hand_over.until = now + TIMEOUT;
     }
 }
 
@@ -85,6 +150,45 @@ impl<G: ReportGate> ShardLeader<G> {
         self.in_sync
             .as_ref()
             .map_or(Step::Idle, |set| set.hand_over.step)
+    }
+
+    /// Sets whether a hand-over waits for its successor to load the shard's cache, and the limit that a stop puts on that.
+    #[doc(hidden)]
+    pub fn set_needs_load(&mut self, needs_load: bool, loads_until: Option<MonoTime>) {
+        if let Some(set) = &mut self.in_sync {
+            set.hand_over.needs_load = needs_load;
+            set.hand_over.loads_until = loads_until;
+        }
+    }
+
+    /// The successor that is to be asked whether it has loaded the cache. Call [`Self::on_load_answer`] once for each.
+    #[doc(hidden)]
+    #[inline]
+    pub fn poll_load_request(&mut self) -> Option<FollowerIdx> {
+        let load = self.in_sync.as_mut()?.hand_over.load.as_mut();
+        let load = load.filter(|load| load.step == LoadStep::MustAsk)?;
+        load.step = LoadStep::Asked;
+        Some(FollowerIdx(load.place as u16))
+    }
+
+    /// `is_over` says that the follower has loaded the cache, or never will.
+    #[doc(hidden)]
+    pub fn on_load_answer(&mut self, follower: FollowerIdx, is_over: bool, now: MonoTime) {
+        let load = self
+            .in_sync
+            .as_mut()
+            .and_then(|set| set.hand_over.load.as_mut());
+        let is_asked = |load: &&mut Load| {
+            load.place == usize::from(follower.0) && load.step == LoadStep::Asked
+        };
+        if let Some(load) = load.filter(is_asked) {
+            let pause = (now.since(load.since) / 8).clamp(MIN_LOAD_POLL, MAX_LOAD_POLL);
+            load.step = if is_over {
+                LoadStep::Over
+            } else {
+                LoadStep::PausedUntil(now + pause)
+            };
+        }
     }
 
     /// Whether new client requests may start: the shard is open, and no hand-over is in progress.
