@@ -142,17 +142,58 @@ test_apply_and_revert() {
 test_refusals_are_counted_and_the_rest_goes_on() {
     make_host
     # A knob that reads and refuses to be written, also by root.
-    ln -sf /proc/version "$host/proc/irq/7/smp_affinity_list"
+    ln -sf /proc/version "$host/proc/sys/kernel/numa_balancing"
     run 1 --apply --cores 2-3
-    says 'refused /proc/irq/7/smp_affinity_list'
+    says 'refused /proc/sys/kernel/numa_balancing'
     expect proc/irq/30/smp_affinity_list 0,1
     run 0 --revert
     says 'had not been changed'
     expect proc/irq/30/smp_affinity_list 0-3
     # Without a place for the old values nothing is changed.
+    make_host
     ln -sf /proc/version "$work/no-state"
     run 1 --apply --only numa --state "$work/no-state/x"
     expect proc/sys/kernel/numa_balancing 1
+}
+
+test_fixed_interrupts_are_no_refusals() {
+    make_host
+    # Newer kernels make the file of a fixed interrupt read-only.
+    chmod 444 "$host/proc/irq/7/smp_affinity_list"
+    # Older ones let it be opened and fail every write, as they do with this file.
+    ln -sf /proc/self/uid_map "$host/proc/irq/30/smp_affinity_list"
+    run 0 --only irq --cores 2-3
+    says 'the kernel does not let these interrupts move: 7'
+    run 0 --apply --only irq --cores 2-3
+    says 'the kernel does not let these interrupts move: 30,7'
+    expect proc/irq/7/smp_affinity_list 0-3
+    expect proc/irq/31/smp_affinity_list 0,1
+    run 0 --only irq --cores 2-3
+    silent_about 'would '
+    run 0 --revert
+    [ -z "$(ls "$host/run")" ] || fail "$shell: a revert leaves $(ls "$host/run")"
+}
+
+test_an_interrupt_that_could_move_and_does_not_is_refused() {
+    make_host
+    # This file takes its own value back, but no list.
+    ln -sf /proc/self/oom_score_adj "$host/proc/irq/7/smp_affinity_list"
+    run 1 --apply --only irq --cores 2-3 --irq-cpus 2000-2001
+    says 'refused /proc/irq/7/smp_affinity_list'
+}
+
+test_cpu_lists_are_compared_as_sets() {
+    make_host
+    put proc/irq/7/smp_affinity_list 0-1
+    put proc/irq/30/smp_affinity_list 1
+    put proc/irq/31/smp_affinity_list 1-2
+    for arguments in '--cores 2-3' '--cores 2-3 --irq-cpus 1,0'; do
+        # shellcheck disable=SC2086
+        run 0 --only irq $arguments
+        says 'ok      /proc/irq/7/smp_affinity_list = 0-1'
+        says 'ok      /proc/irq/30/smp_affinity_list = 1'
+        says 'would   /proc/irq/31/smp_affinity_list'
+    done
 }
 
 test_groups_and_bare_hosts() {
@@ -189,6 +230,36 @@ test_disks_below_lvm_and_partitions() {
         PATH=$host/bin:$PATH run 0 --only disk $arguments
         says 'would   /sys/block/nvme0n1/queue/scheduler: mq-deadline -> none'
     done
+}
+
+test_every_path_of_a_multipath_drive() {
+    make_host
+    put sys/block/nvme1n1/queue/nomerges 0
+    put sys/block/nvme1n1/nvme1n1p1/partition 1
+    mkdir -p "$host/sys/class/block"
+    ln -s ../../block/nvme1n1/nvme1n1p1 "$host/sys/class/block/"
+    for path in nvme1c1n1 nvme1c2n1 nvme1c1n11 nvme11c3n1; do
+        put sys/block/$path/queue/rq_affinity 1
+    done
+    run 0 --apply --only disk --device nvme1n1p1
+    expect sys/block/nvme1c1n1/queue/rq_affinity 2
+    expect sys/block/nvme1c2n1/queue/rq_affinity 2
+    expect sys/block/nvme1c1n11/queue/rq_affinity 1
+    expect sys/block/nvme11c3n1/queue/rq_affinity 1
+    silent_about /sys/block/nvme1n1/
+}
+
+# At a host's first boot the broker has not made its data directories yet.
+test_several_data_directories_that_do_not_exist_yet() {
+    make_host
+    put sys/block/nvme1n1/queue/rq_affinity 1
+    mkdir "$host/disk 0" "$host/disk 1"
+    # shellcheck disable=SC2016
+    put bin/findmnt 'for target; do :; done; [ -e "$target" ] && echo "/dev/nvme${target##* }n1"'
+    chmod +x "$host/bin/findmnt"
+    PATH=$host/bin:$PATH run 0 --apply --only disk --data-dir "$host/disk 0/a/b" --data-dir "$host/disk 1"
+    expect sys/block/nvme0n1/queue/rq_affinity 2
+    expect sys/block/nvme1n1/queue/rq_affinity 2
 }
 
 test_usage() {
@@ -235,8 +306,13 @@ for shell in sh bash; do
     test_dry_run_changes_nothing
     test_apply_and_revert
     test_refusals_are_counted_and_the_rest_goes_on
+    test_fixed_interrupts_are_no_refusals
+    test_an_interrupt_that_could_move_and_does_not_is_refused
+    test_cpu_lists_are_compared_as_sets
     test_groups_and_bare_hosts
     test_disks_below_lvm_and_partitions
+    test_every_path_of_a_multipath_drive
+    test_several_data_directories_that_do_not_exist_yet
     test_usage
 done
 test_unit

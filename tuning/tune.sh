@@ -7,23 +7,24 @@
 #
 #   --cores LIST                 CPUs of the data cores, as given to `felix-uring serve --cores`
 #   --irq-cpus LIST              CPUs for interrupts (default: all online CPUs not in --cores)
-#   --data-dir DIR               tune the disk under DIR
+#   --data-dir DIR               tune the disk under DIR; may be repeated
 #   --device NAME                tune this block device (nvme0n1); may be repeated with commas
 #   --nic NAME                   spread the interrupts of this network interface
 #   --only GROUP[,GROUP...]      of: cpu thp numa udp disk irq idle memlock isolation
 #   --state FILE                 default /run/felix-uring-tuning.state
 #   --root DIR                   use DIR/sys and DIR/proc instead of the real ones (for tests)
 #
-# Nothing here survives a reboot, nor edits a file under /etc or /boot: what has to be permanent is
-# printed, or is a file beside this script to be copied. `idle` costs power and runs only when named
-# with --only. Exit status: 0 done, 1 some change was refused, 2 usage.
+# Nothing here survives a reboot, nor edits a file under /etc or /boot. To apply it at every boot,
+# enable felix-uring-tune.service. `idle` costs power and runs only when named with --only.
+# Exit status: 0 done, 1 some change was refused, 2 usage. Interrupts that the kernel lets nobody
+# move are listed in a note, and are no refusals.
 
 set -u
 
 mode=dry-run
 cores=''
 irq_cpus=''
-data_dir=''
+data_dirs=''
 devices=''
 nic=''
 only='cpu,thp,numa,udp,disk,irq,memlock,isolation'
@@ -31,6 +32,8 @@ root=''
 state=''
 refused=0
 here=$(dirname "$0")
+newline='
+'
 
 die() {
     echo "tune.sh: $*" >&2
@@ -48,7 +51,7 @@ while [ $# -gt 0 ]; do
         --revert) mode=revert ;;
         --cores) need_value "$@"; cores=$2; shift ;;
         --irq-cpus) need_value "$@"; irq_cpus=$2; shift ;;
-        --data-dir) need_value "$@"; data_dir=$2; shift ;;
+        --data-dir) need_value "$@"; data_dirs=$data_dirs$2$newline; shift ;;
         --device) need_value "$@"; devices=$(echo "$2" | tr ',' ' '); shift ;;
         --nic) need_value "$@"; nic=$2; shift ;;
         --only) need_value "$@"; only=$2; shift ;;
@@ -61,6 +64,8 @@ while [ $# -gt 0 ]; do
 done
 
 state=${state:-$root/run/felix-uring-tuning.state}
+# The interrupts that --apply found to be fixed, for later dry runs.
+fixed_state=$state.fixed
 
 # ---- lists of CPUs ------------------------------------------------------------------------------
 
@@ -181,6 +186,7 @@ knobs() {
 }
 
 revert() {
+    rm -f "$fixed_state"
     if [ ! -f "$state" ]; then
         echo "nothing to revert: no state file $state"
         return 0
@@ -247,24 +253,44 @@ tune_udp() {
     echo "note    to keep it: cp $here/felix-uring.sysctl.conf /etc/sysctl.d/90-felix-uring.conf"
 }
 
-# disks_below NAME: the whole disks under a partition or a stack of LVM, RAID and encryption.
+# nvme_paths NAME: with multipath, nvmeXnY has no request queue; each hidden nvmeXcZnY has one.
+nvme_paths() {
+    case "$1" in
+        nvme*c*) ;;
+        nvme*n*) knobs "/sys/block/${1%n*}c[0-9]*n${1##*n}" | sed 's|.*/||' ;;
+    esac
+}
+
+# disks_below NAME: the request queues under a partition or a stack of LVM, RAID, encryption and multipath.
 disks_below() (
     entry=$root/sys/class/block/$1
     below=$(ls "$entry/slaves" 2>/dev/null)
     if [ -e "$entry/partition" ]; then
         below=$(basename "$(dirname "$(readlink -f "$entry")")")
     fi
+    [ -n "$below" ] || below=$(nvme_paths "$1")
     [ -n "$below" ] || echo "$1"
     for name in $below; do
         disks_below "$name"
     done
 )
 
-# The disks under --device or the data directory, as names in /sys/block.
+# device_of DIR: the device that holds DIR, or will hold it once the broker has created it.
+device_of() (
+    dir=$1
+    while [ ! -e "$dir" ] && [ "$dir" != "$(dirname "$dir")" ]; do
+        dir=$(dirname "$dir")
+    done
+    device=$(findmnt -no SOURCE --target "$dir" 2>/dev/null | sed 's/\[.*//')
+    echo "${device:-none}"
+)
+
+# The disks under --device or the data directories, as names in /sys/block.
 find_devices() {
-    if [ -z "$devices" ] && [ -n "$data_dir" ]; then
-        devices=$(findmnt -no SOURCE --target "$data_dir" 2>/dev/null | sed 's/\[.*//')
-        devices=${devices:-none}
+    if [ -z "$devices" ]; then
+        devices=$(printf '%s' "$data_dirs" | while IFS= read -r dir; do
+            [ -z "$dir" ] || device_of "$dir"
+        done)
     fi
     devices=$(for device in $devices; do
         # /dev/mapper/NAME is a link to the kernel's name, dm-N.
@@ -295,6 +321,39 @@ tune_disk() {
     done
 }
 
+# is_fixed KNOB OLD: whether the kernel lets nobody move this interrupt, like the timer's or an NVMe queue's.
+is_fixed() {
+    # Newer kernels make the file read-only.
+    [ "$(stat -L -c %a "$root$1")" = 444 ] && return 0
+    # Older ones show it only by failing a write, which a dry run must not try.
+    if [ "$mode" = dry-run ]; then
+        grep -qsxF "$1" "$fixed_state"
+        return
+    fi
+    # A file that cannot be opened means a missing privilege, which is a refusal.
+    (true >>"$root$1") 2>/dev/null || return 1
+    # An interrupt that can move accepts the CPUs that it has.
+    (printf '%s\n' "$2" >"$root$1") 2>/dev/null && return 1
+    (mkdir -p "$(dirname "$fixed_state")" && echo "$1" >>"$fixed_state") 2>/dev/null
+    return 0
+}
+
+# move_irq NUMBER CPUS REASON: leaves an interrupt alone that is on some of these CPUs and on no other.
+move_irq() {
+    knob=/proc/irq/$1/smp_affinity_list
+    if old=$(current_value "$root$knob"); then
+        if old_cpus=$(expand "$old" 2>/dev/null) && [ -z "$(without "$old_cpus" "$2")" ]; then
+            echo "ok      $knob = $old"
+            return 0
+        fi
+        if is_fixed "$knob" "$old"; then
+            fixed_irqs="$fixed_irqs $1"
+            return 0
+        fi
+    fi
+    set_knob "$knob" "$(commas "$2")" "$3"
+}
+
 tune_irq() {
     if [ -z "$cores" ]; then
         echo "note    no --cores: interrupts are left alone"
@@ -308,6 +367,8 @@ tune_irq() {
         echo "note    irqbalance runs and will move interrupts back: stop it, or ban the data CPUs"
     fi
     own=''
+    fixed_irqs=''
+    [ "$mode" = dry-run ] || rm -f "$fixed_state" 2>/dev/null
     if [ -n "$nic" ]; then
         [ -d "$root/sys/class/net/$nic" ] || die "there is no network interface $nic"
         own=$(ls "$root/sys/class/net/$nic/device/msi_irqs" 2>/dev/null | sort -n | tr '\n' ' ')
@@ -317,9 +378,11 @@ tune_irq() {
     for knob in $(knobs '/proc/irq/[0-9]*/smp_affinity_list'); do
         number=$(echo "$knob" | sed 's|/proc/irq/\([0-9]*\)/.*|\1|')
         case " $own " in *" $number "*) continue ;; esac
-        # Queues of NVMe disks are bound by the kernel, one a CPU, and refuse this: as they should.
-        set_knob "$knob" "$(commas "$quiet_cpus")" "keeps interrupts of other devices off the data cores"
+        move_irq "$number" "$quiet_cpus" "keeps interrupts of other devices off the data cores"
     done
+    if [ -n "$fixed_irqs" ]; then
+        echo "note    the kernel does not let these interrupts move: $(commas "$fixed_irqs")"
+    fi
 }
 
 spread_nic() {
@@ -328,7 +391,7 @@ spread_nic() {
         [ -n "$(commas "$next")" ] || next=$quiet_cpus
         cpu=$(echo "$next" | sed 's/^ *//' | cut -d ' ' -f 1)
         next=$(without "$next" "$cpu")
-        set_knob "/proc/irq/$number/smp_affinity_list" "$cpu" \
+        move_irq "$number" "$cpu" \
             "one queue of $nic a CPU, beside the data cores: receiving does not interrupt a commit"
     done
 }
