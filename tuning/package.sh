@@ -59,7 +59,7 @@ stage() {
         "$programs/$program" generate --dir "$1/share"
     done
     gzip -9n "$1"/share/man/man1/*.1
-    install -Dm644 -t "$1/lib/systemd/system" "$project/tuning/felix-uring.service"
+    install -Dm644 -t "$1/lib/systemd/system" "$project"/tuning/*.service
     # The sysctl file changes the whole host, so copying it to /etc/sysctl.d is left to the operator.
     for file in alerts.yml alerts.test.yml dashboard.json broker.toml catalog.toml felix-uring.sysctl.conf tune.sh; do
         cp "$project/tuning/$file" "$1/share/felix-uring"
@@ -81,7 +81,7 @@ build_deb() {
     mkdir -p "$root/DEBIAN" "$root/etc/felix-uring"
     mv "$1" "$root/usr"
     mv "$root/usr/share/zsh/site-functions" "$root/usr/share/zsh/vendor-completions"
-    sed -i 's|/usr/local/bin/|/usr/bin/|' "$root/usr/lib/systemd/system/felix-uring.service"
+    sed -i 's|/usr/local/|/usr/|' "$root"/usr/lib/systemd/system/*.service
     install -m755 "$project"/tuning/debian/* "$root/DEBIAN"
     # dpkg-shlibdeps insists on this file.
     touch "$work/debian/control"

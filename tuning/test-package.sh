@@ -49,6 +49,9 @@ for prefix in "$root/usr" local; do
     done
 done
 
+tune=$(sed -n 's/^ExecStart=\([^ ]*\).*/\1/p' "$root/usr/lib/systemd/system/felix-uring-tune.service")
+"$root$tune" --help | grep -q -- --apply || fail "the unit for tuning names no packaged script: $tune"
+
 # Moves the paths of a packaged file below the unpacked root.
 rooted() {
     sed -E "s#(/usr/bin|/etc|/var/lib)/felix-uring#$root&#g" "$root/usr/$1"

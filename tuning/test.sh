@@ -276,15 +276,15 @@ test_usage() {
 
 test_unit() {
     command -v systemd-analyze >/dev/null 2>&1 || {
-        echo "skipped: no systemd-analyze here, the unit is not verified"
+        echo "skipped: no systemd-analyze here, the units are not verified"
         return 0
     }
     # The programs and the user need not exist where this runs.
-    sed -e 's|/usr/local/bin/felix-uring|/bin/true|' -e '/^User=/d; /^Group=/d' \
-        "$here/felix-uring.service" >"$work/felix-uring.service"
-    systemd-analyze verify --man=no "$work/felix-uring.service" >"$work/out" 2>&1 ||
-        fail "the unit: $(cat "$work/out")"
-    [ ! -s "$work/out" ] || fail "the unit: $(cat "$work/out")"
+    for unit in felix-uring.service felix-uring-tune.service; do
+        sed -e 's|/usr/local/[^ ]*|/bin/true|' -e '/^User=/d; /^Group=/d' "$here/$unit" >"$work/$unit"
+        systemd-analyze verify --man=no "$work/$unit" >"$work/out" 2>&1 || fail "$unit: $(cat "$work/out")"
+        [ ! -s "$work/out" ] || fail "$unit: $(cat "$work/out")"
+    done
 }
 
 # systemd restarts after any failure of another command than the main one, whatever its status.
