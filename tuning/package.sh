@@ -64,6 +64,7 @@ stage() {
     for file in alerts.yml alerts.test.yml dashboard.json broker.toml catalog.toml felix-uring.sysctl.conf tune.sh; do
         cp "$project/tuning/$file" "$1/share/felix-uring"
     done
+    cp -R "$project/tuning/container" "$1/share/felix-uring"
     # The pages keep their places, so that their relative links work.
     (cd "$project" && cp -R --parents README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md bench/README.md docs "$doc")
     cp "$project/LICENSE" "$doc/copyright"

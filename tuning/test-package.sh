@@ -99,6 +99,12 @@ stopping=$broker
 broker=''
 wait "$stopping" || fail "the broker did not stop in order"
 
+sed -n 's/^[0-9]\+ \+\([a-z0-9_]\+\)(.*/\1/p' calls | sort -u >made
+grep -qx io_uring_enter made || fail "strace saw no core"
+# Where clone3 is refused, glibc uses clone.
+jq -r '.syscalls[].names[], "clone3"' "$root/usr/share/felix-uring/container/seccomp.json" >allowed
+! grep -vxFf allowed made || fail "the filter for containers denies these system calls"
+
 # The system calls that these names and groups of systemd stand for.
 expand() {
     for name; do
@@ -111,8 +117,6 @@ expand() {
 if command -v systemd-analyze >/dev/null; then
     # shellcheck disable=SC2046
     expand $(sed -n 's/^SystemCallFilter=//p' unit) >allowed
-    sed -n 's/^[0-9]\+ \+\([a-z0-9_]\+\)(.*/\1/p' calls | sort -u >made
-    grep -qx io_uring_enter made || fail "strace saw no core"
     ! grep -vxFf allowed made || fail "the unit's filter denies these system calls"
 else
     echo "SKIPPED: without systemd-analyze the unit's system call filter is not checked"
