@@ -1,7 +1,7 @@
 """Boots one of Debian's kernels under QEMU's software emulation, with an NVMe drive and no network device.
 
-The guest's clock counts its instructions. A slow or busy host makes a test take longer, but the guest sees the same
-processor, so its timeouts do not expire.
+While the guest computes, its clock counts its instructions. A slow or busy host therefore makes a test take longer,
+but the guest always sees the same processor. While the guest is idle, its clock follows the host's.
 """
 
 import base64
@@ -29,7 +29,7 @@ class Drive:
     image: Path
     file_system: str
     sector_bytes: int
-    mount_options: str = "defaults"
+    multipath: bool = True
 
     def format(self, contents: Path | None = None) -> None:
         """Makes a sparse image with a new file system. One of ext4 may start with the files of a directory."""
@@ -129,7 +129,7 @@ def make_initramfs(work: Path, kernel: Path, drive: Drive, programs: Sequence[Pa
 
 
 @contextlib.contextmanager
-def boot(kernel: Path, drive: Drive, programs: Sequence[Path] = (), cpus: int = 2) -> Iterator[Guest]:
+def boot(kernel: Path, drive: Drive, programs: Sequence[Path] = ()) -> Iterator[Guest]:
     """`kernel` is an unpacked kernel package. The guest loses its power when the block ends."""
     with tempfile.TemporaryDirectory() as directory:
         work = Path(directory)
@@ -142,18 +142,18 @@ def boot(kernel: Path, drive: Drive, programs: Sequence[Path] = (), cpus: int = 
             ("-icount", f"shift={INSTRUCTION_SHIFT}"),
             # It has instructions for AES and CRC, and none of the wider vectors, which are slow to emulate.
             ("-cpu", "Westmere"),
-            ("-smp", str(cpus)),
+            ("-smp", "2"),
             ("-m", "2048"),
             ("-nic", "none"),
             ("-display", "none"),
             ("-kernel", str(next(kernel.glob("boot/vmlinuz-*")))),
             ("-initrd", str(make_initramfs(work, kernel, drive, programs))),
-            ("-append", f"{KERNEL_OPTIONS} file_system={drive.file_system} mount_options={drive.mount_options}"),
+            ("-append", f"{KERNEL_OPTIONS} nvme_core.multipath={drive.multipath:d} file_system={drive.file_system}"),
             ("-serial", f"file:{console}"),
             ("-chardev", "stdio,id=agent"),
             ("-serial", "chardev:agent"),
             ("-drive", f"id=image,file={drive.image},format=raw,if=none,cache=unsafe"),
-            # A drive in a subsystem may have several controllers, so the kernel uses multipath for it.
+            # A drive in a subsystem may have several controllers, which is what multipath is for.
             ("-device", "nvme-subsys,id=subsystem"),
             ("-device", "nvme,serial=drive,subsys=subsystem"),
             ("-device", f"nvme-ns,drive=image,{sectors}"),

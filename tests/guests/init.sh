@@ -14,8 +14,8 @@ done
 until [ -b /dev/nvme0n1 ]; do
     sleep 0.1
 done
-# The kernel passes these two from its command line.
-mount -t "$file_system" -o "$mount_options" /dev/nvme0n1 /data
+# The kernel passes this variable from its command line.
+mount -t "$file_system" /dev/nvme0n1 /data
 
 if [ -e /data/usr/lib/systemd/systemd ]; then
     exec switch_root /data /usr/lib/systemd/systemd
