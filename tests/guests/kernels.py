@@ -18,7 +18,10 @@ ROOT = Path(__file__).resolve().parents[2]
 # An ordinary user with the limits of the systemd unit. Without their paths, the shell would run its own commands.
 AS_USER = "/opt/prlimit --memlock=unlimited --nofile=65536 /opt/setpriv --reuid 1000 --regid 1000 --clear-groups"
 # Polling and zeroing large segments would only spend emulated instructions.
-BROKER_FLAGS = "--spin-us 0 --segment-bytes 12MiB --prewritten-segments 1"
+SMALL = "--spin-us 0 --segment-bytes 12MiB --prewritten-segments 1"
+# The guest's clock goes on while it waits for the host's disk.
+PATIENT = "--disk-stall-ms 60000 --peer-request-timeout-ms 30000 --publish-answer-timeout-ms 60000"
+BROKER_FLAGS = f"{SMALL} {PATIENT}"
 STREAMS = "stream/t1/default"
 
 

@@ -136,7 +136,7 @@ def test_enable_tuning(guest: Guest) -> None:
 def test_after_a_reboot(guest: Guest) -> None:
     publish_and_read(guest, ["started", "upgraded", "rebooted"])
     before_reboot = guest.run("journalctl --boot -1 --output cat -u felix-uring")
-    assert "Deactivated successfully" in before_reboot.rpartition("Stopping felix-uring")[2], before_reboot
+    assert "Deactivated successfully" in before_reboot.rpartition("Started felix-uring")[2], before_reboot
 
     assert unit_property(guest, "ActiveState", "felix-uring-tune") == "active"
     # Interrupt 4 is the console's.
