@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use felix_uring_protocol::backup::last_of_use;
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::etcd::values::Id;
 use felix_uring_protocol::catalog::etcd::view::View;
@@ -239,7 +240,11 @@ impl History {
                 .names
                 .get(name)
                 .and_then(|it| it.ends.iter().copied().max());
-            saved.max(highest_removed_offset(&it.catalog, name))
+            // The name may have been written to for long after the backup.
+            let unsaved = |end: u64| end.max(last_of_use(it.catalog.specs[name].first_offset));
+            saved
+                .map(unsaved)
+                .max(highest_removed_offset(&it.catalog, name))
         };
         self.backups.iter().filter_map(of_backup).max()
     }

@@ -75,6 +75,19 @@ impl Logs {
         Some(self.get(node, shard)?.durable_offset)
     }
 
+    /// The highest log end offset of a stream or cache; `None` unless the leader of each shard has told its own.
+    pub(super) fn highest_end(&self, view: &View, name: &Name) -> Option<u64> {
+        let first_offset = view.specs.get(name)?.first_offset;
+        let mut highest = first_offset;
+        for (id, state) in view.shards_of(name) {
+            // A leader that is below the first offset lacks the log.
+            (self.end(&state.leader.node, id)).filter(|end| *end >= first_offset)?;
+            let ends = state.replicas.iter().filter_map(|node| self.end(node, id));
+            highest = ends.fold(highest, u64::max);
+        }
+        Some(highest)
+    }
+
     /// The offsets in a broker's log of the shard; 0 if it has not answered.
     pub(super) fn records(&self, node: &NodeId, shard: &ShardId) -> u64 {
         let log = self.get(node, shard).unwrap_or_default();

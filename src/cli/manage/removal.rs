@@ -144,11 +144,11 @@ impl<'a> Remover<'a> {
     }
 
     fn declared(&self, view: &View, name: &Name, spec: &Spec) -> Result<Plan> {
-        let step = |kept| vec![view.removal_keeping(name, !self.accept_loss, kept)];
+        let step = |kept, end| vec![view.removal_ending_at(name, !self.accept_loss, kept, end)];
         if view.restoring(name).is_some() {
             return Ok(Plan::new(
                 format!("abandon the restore of {name}"),
-                step(None),
+                step(None, None),
             ));
         }
         let cluster = cluster_of(view)?;
@@ -179,7 +179,8 @@ impl<'a> Remover<'a> {
                 ),
             ),
         };
-        let mut plan = Plan::new(summary, step(why_final.is_none().then_some(&kept)));
+        let kept = why_final.is_none().then_some(&kept);
+        let mut plan = Plan::new(summary, step(kept, logs.highest_end(view, name)));
         plan.is_final = why_final.is_some();
         plan.details.push(logs.contents(view, name));
         plan.details.extend(self.effects.readers(view, name));

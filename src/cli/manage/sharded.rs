@@ -19,6 +19,9 @@ use super::session::Plan;
 use super::{removal, Result};
 use crate::catalog::risk;
 
+/// The last first offset below 2^53, from which on a float no longer holds every whole number.
+const INEXACT_SOON: u64 = 9_000_000_000_000_000;
+
 /// The generations at which shards were `leader`. A plan that is made again finds the name `quorum` already.
 pub(super) type Outdated = OnceCell<BTreeMap<ShardId, Generation>>;
 
@@ -43,7 +46,15 @@ pub(super) fn create(view: &View, name: &Name, spec: &Spec) -> Plan {
     let step = Step::put(&Key::Spec(name.clone()), 0, spec)
         .if_unchanged(&tenant, view.revision_of(&tenant))
         .if_unchanged(&gone, view.revision_of(&gone));
-    plan_of("create", name, spec, step)
+    let mut plan = plan_of("create", name, spec, step);
+    if spec.first_offset >= INEXACT_SOON {
+        plan.details.push(format!(
+            "this name was used so often that its offsets begin at {}; jq 1.6 and JavaScript misread numbers \
+             from 2^53 on, so prefer a new name",
+            spec.first_offset
+        ));
+    }
+    plan
 }
 
 /// Shards with more than `replicas` replicas lose the others.

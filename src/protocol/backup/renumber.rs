@@ -13,7 +13,13 @@ use crate::machines::group::progress::Progress;
 use crate::machines::stream::shifted_copy;
 use crate::wire::internal::ReplicaLog;
 
-/// The first offset of the use of a name to which `offset` belongs.
+/// The last offset that a use of a name may have given out, if it began at `first_offset`.
+#[doc(hidden)]
+pub fn last_of_use(first_offset: u64) -> u64 {
+    first_offset.saturating_add(OFFSETS_PER_USE - 1)
+}
+
+/// The first offset of the use of a name to which `offset` belongs, unless the catalog names a higher one.
 pub fn start_of_use(offset: u64) -> u64 {
     offset - offset % OFFSETS_PER_USE
 }

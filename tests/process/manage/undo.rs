@@ -160,7 +160,8 @@ fn the_logs_of_a_removed_stream_are_forgotten_also_by_a_broker_that_was_away() {
     operator.change(&format!("create {NAME} --shards 1 --replicas 3"));
     brokers.cluster.kill();
     brokers.start_all();
-    assert_eq!(publish(&brokers, "wide", "narrow"), 2 * first);
+    // The leaders have told where the second use ended, so the third takes a small step.
+    assert_eq!(publish(&brokers, "wide", "narrow"), first + first / 10);
     for node in 0..3 {
         wait_closed(&brokers, node);
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use felix_uring_protocol::backup::{start_of_use, DataFile, Footprint, FootprintMeter, ShardRoom};
+use felix_uring_protocol::backup::{DataFile, Footprint, FootprintMeter, ShardRoom};
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::ids::{Generation, ShardKind};
 use felix_uring_protocol::machines::replication::types::logs_of;
@@ -149,7 +149,7 @@ impl Restore<'_> {
             for ((number, logs), footprint) in (0..).zip(&item.shards).zip(&item.footprints) {
                 if self.args.until.is_some()
                     && footprint.events == 0
-                    && logs[0].base > start_of_use(logs[0].base)
+                    && logs[0].base > item.saved_start(logs[0].base)
                 {
                     let warning = "these shards come back without records, and with their state as of the last trim, because retention had left nothing from before --until; an older --backup may have more";
                     plan.findings.warn(warning, item.source.shard(number));
@@ -194,7 +194,7 @@ impl Restore<'_> {
             }
             earlier.truncate(at + 1);
         }
-        if bases.iter().any(|base| *base > start_of_use(*base)) {
+        if bases.iter().any(|base| *base > item.saved_start(*base)) {
             findings.warn(
                 "these come back without the records that were trimmed before their backup, \
                  perhaps after --until",

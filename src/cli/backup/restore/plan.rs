@@ -62,10 +62,16 @@ impl Item<'_> {
         }
     }
 
+    /// The first offset of the saved use of the name, in a shard whose saved log begins at `base`.
+    pub(super) fn saved_start(&self, base: u64) -> u64 {
+        let declared = self.backup.catalog.specs[&self.source].first_offset;
+        start_of_use(base).max(declared.min(base))
+    }
+
     /// What is added to the offsets of one of the shards.
     pub(super) fn shift(&self, shard: &SavedShard) -> u64 {
         if self.is_renumbered {
-            self.spec.first_offset - start_of_use(shard[MAIN_LOG].base)
+            self.spec.first_offset - self.saved_start(shard[MAIN_LOG].base)
         } else {
             0
         }

@@ -26,14 +26,29 @@ use crate::ids::{Generation, NodeId, ShardId};
 /// The generations skipped between two uses of a name. A promotion may raise a shard's generation after the removal has
 /// read it, and the next use must still start higher.
 const REMOVAL_MARGIN: u64 = 1000;
-/// The size of the offset range for each use of a name. A new use cannot simply start where the old logs ended: their
-/// end offsets are not in the catalog, and their brokers may be dead.
+/// The offsets that a use of a name may have taken if nobody knows where its logs end: their end offsets are not in the
+/// catalog, and their brokers may be dead.
 pub(crate) const OFFSETS_PER_USE: u64 = 100_000_000_000_000;
+/// Every use begins at a multiple of this. If the end of a use is known, the next begins at least half a step above it,
+/// which covers what the leaders acknowledge until they learn of the removal.
+const OFFSET_STEP: u64 = OFFSETS_PER_USE / 10;
 /// Keeps all offsets within `i64`, because some clients store them in signed integers.
 pub(crate) const MAX_FIRST_OFFSET: u64 = i64::MAX as u64 - OFFSETS_PER_USE;
 /// The longest that a leader which has missed a removal can keep serving on its lease, after its followers have
 /// confirmed the removal.
 pub const LEASES_END_AFTER: Duration = Duration::from_secs(8);
+
+/// The first offset for the use of a name after one that has reached `reached`, and whose logs were seen to end at `end`.
+/// Small steps keep offsets below 2^53, which programs that read JSON numbers as floats need.
+fn first_offset_after(reached: u64, end: Option<u64>) -> u64 {
+    let round_down = |offset: u64| offset - offset % OFFSET_STEP;
+    let Some(end) = end else {
+        return round_down(reached).saturating_add(OFFSETS_PER_USE);
+    };
+    let with_margin = reached.max(end).saturating_add(OFFSET_STEP / 2);
+    // Every release lets the second use begin at `OFFSETS_PER_USE`.
+    (round_down(with_margin).saturating_add(OFFSET_STEP)).max(OFFSETS_PER_USE)
+}
 
 /// The brokers that may still be serving a removed stream or cache.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,6 +146,18 @@ impl View {
     /// Like [`Self::removal`]. With `kept`, the name's shard keys and logs stay for a grace period.
     #[doc(hidden)]
     pub fn removal_keeping(&self, name: &Name, is_fenced: bool, kept: Option<&Kept>) -> Step {
+        self.removal_ending_at(name, is_fenced, kept, None)
+    }
+
+    /// Like [`Self::removal_keeping`]. `end` is the highest log end offset of the name, if every leader has told its own.
+    #[doc(hidden)]
+    pub fn removal_ending_at(
+        &self,
+        name: &Name,
+        is_fenced: bool,
+        kept: Option<&Kept>,
+        end: Option<u64>,
+    ) -> Step {
         let (spec, earlier) = (&self.specs[name], self.gone.get(name));
         let mut gone = earlier.map(|it| Gone::clone(it)).unwrap_or_default();
         let mut generation = gone.generation.max(spec.first_generation);
@@ -140,7 +167,7 @@ impl View {
             offset = offset.max(state.min_offset);
         }
         gone.generation = Generation(generation.0 + REMOVAL_MARGIN);
-        gone.next_offset = (offset / OFFSETS_PER_USE + 1).saturating_mul(OFFSETS_PER_USE);
+        gone.next_offset = first_offset_after(offset, end);
         gone.shards = gone.shards.max(spec.shards);
         self.keep_slots(name, &mut gone);
         gone.fence = self.next_fence(name, spec).filter(|_| is_fenced);
@@ -294,6 +321,20 @@ mod tests {
             );
         }
         assert_eq!(removed("leader", "o", "").fence, None);
+    }
+
+    #[test]
+    fn a_use_takes_a_small_step_only_if_its_end_is_known() {
+        let first = 19 * OFFSET_STEP;
+        assert_eq!(first_offset_after(first, None), first + OFFSETS_PER_USE);
+        for records in [0, OFFSET_STEP / 2, OFFSET_STEP - 1, 3 * OFFSETS_PER_USE] {
+            let end = first + records;
+            assert!(first_offset_after(first, Some(end)) >= end + OFFSET_STEP / 2);
+        }
+        let after_two_years = (0..730).fold(0, |first, _| {
+            first_offset_after(first, Some(first + 1_000_000_000_000))
+        });
+        assert!(after_two_years < 1 << 53, "{after_two_years}");
     }
 
     #[test]
