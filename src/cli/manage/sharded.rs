@@ -105,6 +105,11 @@ pub(super) fn change(
     for (id, state) in view.shards_of(name) {
         if state.target().len() > count {
             let replicas = view.narrowed(id, state, count);
+            if let Some(damaged) = view.awaited_repair(id, state, &replicas) {
+                plan.details.push(format!(
+                    "{id} keeps all its replicas until the one on {damaged} is repaired"
+                ));
+            }
             aim(
                 &mut plan,
                 id,

@@ -89,7 +89,7 @@ fn is_whole_without(view: &View, shard: &ShardId, me: &NodeId, accepted: Generat
         && view.is_present(&state.leader)
         && in_sync.count() >= min_in_sync(state.replicas.len())
         && state.replicas.len() >= spec.replicas.into()
-        && (state.replicas.iter()).all(|it| !view.is_absent(it) && !view.is_damaged(it, shard))
+        && (state.replicas.iter()).all(|it| !view.is_absent(it) && !view.may_be_damaged(it, shard))
         && !state.target().contains(me)
         // An operator has given up records since, and this may be the last replica that has them.
         && state.accepted_loss.is_none_or(|at| at <= accepted)

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use super::shard::ShardState;
 use super::slots::{CORE_SLOTS, MOVED_SLOTS};
 use super::view::View;
 use crate::catalog::core_of;
@@ -160,10 +161,27 @@ impl View {
     }
 
     /// Whether the broker lists the shard as damaged, or so many shards that its list may be cut short.
-    pub(super) fn may_be_damaged(&self, node: &NodeId, shard: &ShardId) -> bool {
+    #[doc(hidden)]
+    pub fn may_be_damaged(&self, node: &NodeId, shard: &ShardId) -> bool {
         let live = self.live.get(node);
         live.is_some_and(|live| live.disks.damaged.len() >= MAX_DAMAGED)
             || self.is_damaged(node, shard)
+    }
+
+    /// A damaged replica among `kept` whose repair may need the shard's other replicas, so that those must stay.
+    #[doc(hidden)]
+    pub fn awaited_repair<'a>(
+        &self,
+        shard: &ShardId,
+        state: &ShardState,
+        kept: &'a [NodeId],
+    ) -> Option<&'a NodeId> {
+        let is_source = |node: &NodeId| {
+            let is_whole = *node == state.leader.node || state.is_in_sync(node);
+            is_whole && self.live.contains_key(node) && !self.may_be_damaged(node, shard)
+        };
+        let damaged = kept.iter().find(|node| self.may_be_damaged(node, shard))?;
+        (!kept.iter().any(is_source)).then_some(damaged)
     }
 
     pub fn is_damaged(&self, node: &NodeId, shard: &ShardId) -> bool {

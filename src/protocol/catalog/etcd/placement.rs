@@ -102,14 +102,15 @@ impl View {
         next
     }
 
-    /// The `count` replicas to keep: the leader, and then by preference those on active brokers, in other zones and
-    /// racks, and in sync.
+    /// The `count` replicas to keep: the leader, and then by preference those that are undamaged, on active brokers, in
+    /// other zones and racks, and in sync.
     pub fn narrowed(&self, shard: &ShardId, state: &ShardState, count: usize) -> Vec<NodeId> {
         let mut kept = vec![state.leader.node.clone()];
         for _ in 1..count {
             let rest = state.replicas.iter().filter(|node| !kept.contains(node));
             let best = rest.min_by_key(|node| {
                 (
+                    self.is_damaged(node, shard),
                     !self.takes(node, shard),
                     self.crowding(node, &kept),
                     !state.is_in_sync(node),

@@ -151,6 +151,13 @@ impl View {
             let blocked = self.all_blocked(id, state, &[joining]);
             return blocked.or_else(|| Some(format!("the copy to {joining}")));
         }
+        let drops_replicas = state.replicas.len() > state.target().len();
+        let damaged = self.awaited_repair(id, state, state.target());
+        if let Some(damaged) = damaged.filter(|_| drops_replicas) {
+            return Some(format!(
+                "the repair of {damaged} (if no copy is left, see `felix-uring cluster accept-loss`)"
+            ));
+        }
         self.awaited_turn(id, state)
             .or_else(|| self.awaited_in_sync(id, state))
     }

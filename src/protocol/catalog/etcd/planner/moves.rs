@@ -459,6 +459,10 @@ impl<'a> Moves<'a> {
             });
         }
         if state.replicas.len() > target.len() {
+            // A repair reads only from the shard's replicas, and a dropped one may have the last good copy.
+            if view.awaited_repair(id, state, target).is_some() {
+                return None;
+            }
             return state.held_by(target.to_vec(), Vec::new());
         }
         let is_done = !goal.first_leads

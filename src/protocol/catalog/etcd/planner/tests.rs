@@ -3,10 +3,10 @@
 use serde_json::json;
 
 use super::*;
-use crate::catalog::etcd::disks::Disks;
+use crate::catalog::etcd::disks::{Disks, MAX_DAMAGED};
 use crate::catalog::etcd::shard::{Goal, Phase};
 use crate::catalog::etcd::store::{Change, Entry};
-use crate::catalog::etcd::values::{encode, Cluster, ClusterState, Id, Node};
+use crate::catalog::etcd::values::{encode, Cluster, ClusterState, Id, Live, Node};
 use crate::stall::DiskPace;
 use crate::wire::routing::Routing;
 
@@ -76,6 +76,12 @@ impl Rig {
         self.put(&Key::Live(id.clone()), &live);
     }
 
+    fn set_damaged(&mut self, id: &NodeId, shards: impl IntoIterator<Item = String>) {
+        let mut live = Live::clone(&self.view.live[id]);
+        live.disks.damaged = shards.into_iter().collect();
+        self.put(&Key::Live(id.clone()), &live);
+    }
+
     fn edit(&mut self, edit: impl FnOnce(&mut ShardState)) {
         let mut state = self.after(0);
         edit(&mut state);
@@ -131,6 +137,38 @@ fn after_the_loss_of_many_brokers_replicas_are_replaced_ten_minutes_late() {
     assert_eq!(rig.after(590).goal, None);
     let state = rig.after(20);
     assert!(!state.target().contains(&replicas[2]), "{state:?}");
+}
+
+#[test]
+fn no_replica_is_dropped_while_the_one_that_stays_may_need_it_for_a_repair() {
+    let listed = vec![shard().to_string()];
+    let cut_short = Vec::from_iter((0..MAX_DAMAGED).map(|at| format!("stream/t/n/other/{at}")));
+    for damaged in [listed, cut_short] {
+        let (mut rig, replicas) = Rig::new();
+        rig.open().set_damaged(&replicas[0], damaged);
+        rig.edit(|state| {
+            state.goal = Some(Goal {
+                replicas: replicas[..1].to_vec(),
+                first_leads: false,
+            });
+        });
+        let state = rig.after(500);
+        assert_eq!(state.replicas, replicas);
+        let awaited = rig.view.awaited(&shard(), &state).unwrap();
+        assert!(awaited.starts_with("the repair of"), "{awaited}");
+        rig.set_damaged(&replicas[0], []);
+        assert_eq!(rig.after(1).replicas, replicas[..1]);
+    }
+}
+
+#[test]
+fn fewer_replicas_keep_an_undamaged_follower() {
+    for (damaged, sound) in [(1, 2), (2, 1)] {
+        let (mut rig, replicas) = Rig::new();
+        rig.set_damaged(&replicas[damaged], [shard().to_string()]);
+        let state = rig.after(0);
+        assert_eq!(rig.view.narrowed(&shard(), &state, 2)[1], replicas[sound]);
+    }
 }
 
 #[test]
