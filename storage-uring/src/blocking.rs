@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::sync::atomic::Ordering;
 use std::sync::Arc;
 
 use crate::config::{SegmentZeros, StorageConfig};
@@ -59,20 +60,25 @@ impl BlockingCore {
     /// Carries out actions until everything queued is durable. After an error, `self` must not be used again.
     pub(crate) fn settle(&mut self) -> Result<(), StorageError> {
         while self.step()? {}
+        if self.pending > 0 {
+            let reason = "no segment can be created; free 1 MiB on the file system";
+            return Err(StorageError::Failed(reason.to_owned()));
+        }
         Ok(())
     }
 
-    /// Carries out one action of the machine, or waits for one reply of the segment thread. Returns false if idle.
+    /// Carries out one action of the machine, or waits for one reply of the segment thread. Returns false if idle, or
+    /// while the disk has no space for a segment.
     pub(crate) fn step(&mut self) -> Result<bool, StorageError> {
         if let Some(action) = self.machine.poll_action(0) {
             self.carry_out(action)?;
         } else if self.pending > 0 {
-            self.wait()?;
+            return self.wait();
         } else if self.machine.is_idle() {
             return Ok(false);
         } else {
             self.pending += usize::from(self.pool.request_next());
-            self.wait()?;
+            return self.wait();
         }
         Ok(true)
     }
@@ -102,8 +108,16 @@ impl BlockingCore {
         Ok(())
     }
 
-    fn wait(&mut self) -> Result<(), StorageError> {
-        let event = self.pool.wait_event();
+    /// Returns false if the reply is that the disk has no space.
+    fn wait(&mut self) -> Result<bool, StorageError> {
+        let mut event = self.pool.wait_event();
+        // `NoSpace` is repeated until there is space, so a later event outdates it.
+        while matches!(event, PoolEvent::NoSpace) {
+            match self.pool.poll_event() {
+                Some(later) => event = later,
+                None => break,
+            }
+        }
         if let Some(scrubber) = &self.scrubber {
             scrubber.take_sealed(&mut self.machine);
             scrubber.on_pool_event(&event);
@@ -121,12 +135,15 @@ impl BlockingCore {
             }
             PoolEvent::NotRewritten { seq, fault } => self.machine.on_rewrite_failed(seq, fault),
             PoolEvent::NoSpace => {
-                let reason = "no segment can be created; free 1 MiB on the file system";
-                return Err(StorageError::Failed(reason.to_owned()));
+                self.pool
+                    .gauges
+                    .needs_reserve
+                    .store(true, Ordering::Relaxed);
+                return Ok(false);
             }
             PoolEvent::Failed(reason) => return Err(StorageError::Failed(reason)),
         }
         self.pending -= 1;
-        Ok(())
+        Ok(true)
     }
 }

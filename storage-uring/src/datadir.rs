@@ -3,8 +3,10 @@
 //! ```text
 //! <data>/lock                            flock held while a broker runs; holds its process id
 //! <data>/meta                            uuid, format version, boot epoch
+//! <data>/meta.spare                      takes the next `meta` if the disk has no free block
 //! <data>/core-log/<core>/seg-<seq>.fxl   segments, sequence in 16 hex digits
 //! <data>/core-log/<core>/freed           list of freed segments
+//! <data>/core-log/<core>/reserve.spare   becomes a segment if the disk has no free block
 //! <data>/core-log/<core>/end-<numbers>   end marker: how far this core log reached
 //! <data>/core-log/<core>/accepted-loss   damage that an operator has accepted
 //! <data>/core-log/<core>/spare-<n>.fxs   files that are ready to become segments
@@ -17,12 +19,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions, TryLockError};
-use std::io::Write;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use crate::atomic_file::{lacks_space, overwrite, replace, replace_with_spare};
 use crate::error::StorageError;
 use crate::file_lock::FileLock;
 use crate::format::segment::SegmentHeader;
@@ -74,6 +76,34 @@ impl Layout {
         self.dir.join("meta")
     }
 
+    fn spare_block(&self) -> PathBuf {
+        self.meta().with_extension("spare")
+    }
+
+    fn has_spare_block(&self) -> bool {
+        let found = self.spare_block().metadata();
+        found.is_ok_and(|file| file.len() > 0)
+    }
+
+    /// Durably replaces or creates a small file beside `meta`, also on a disk without a free block. The caller holds
+    /// the directory's lock.
+    #[doc(hidden)]
+    pub fn replace_small_file(&self, path: &Path, content: &[u8]) -> std::io::Result<()> {
+        match replace(path, content) {
+            Err(error) if lacks_space(&error) => {}
+            stored => return stored,
+        }
+        let spare = self.spare_block();
+        // Earlier releases kept no spare block. A core's spare list stands in, and recovery makes that core another.
+        for core in self.cores().unwrap_or_default() {
+            if !self.has_spare_block() {
+                // This fails for a core on another disk.
+                drop(std::fs::rename(self.spare_list(core), &spare));
+            }
+        }
+        replace_with_spare(path, content, &spare)
+    }
+
     /// The directory above all cores' logs.
     pub fn core_logs(&self) -> PathBuf {
         self.dir.join("core-log")
@@ -93,6 +123,21 @@ impl Layout {
     /// The file that lists a core's freed segments.
     pub fn freed(&self, core: u16) -> PathBuf {
         self.core(core).join("freed")
+    }
+
+    /// The file that takes a core's next list of freed segments if the disk has no free block.
+    pub(crate) fn spare_list(&self, core: u16) -> PathBuf {
+        self.freed(core).with_extension("spare")
+    }
+
+    /// The file that becomes a core's next segment if the disk has no free block.
+    pub(crate) fn reserve_file(&self, core: u16) -> PathBuf {
+        self.core(core).join("reserve.spare")
+    }
+
+    /// The one spare of a core that recovery does not remove.
+    pub(crate) fn kept_spare(&self, core: u16) -> PathBuf {
+        self.core(core).join("spare-kept.fxs")
     }
 
     /// The temporary file into which a segment is rewritten.
@@ -396,8 +441,14 @@ impl Meta {
 
     fn write(&self, layout: &Layout) -> Result<(), StorageError> {
         let path = layout.meta();
-        crate::atomic_file::replace(&path, &self.encode())
-            .map_err(|error| StorageError::io("writing", &path, error))
+        layout
+            .replace_small_file(&path, &self.encode())
+            .map_err(|error| StorageError::io("writing", &path, error))?;
+        if !layout.has_spare_block() {
+            // If this fails, the next start tries again.
+            drop(overwrite(&layout.spare_block(), &[0; ALIGN]));
+        }
+        Ok(())
     }
 }
 
@@ -551,11 +602,14 @@ fn lock(dir: &Path) -> Result<FileLock, StorageError> {
             }
         }
     })?;
-    let mut file = &lock.0;
-    file.set_len(0)
-        .and_then(|()| write!(file, "{}", std::process::id()))
-        .map_err(|error| StorageError::io("writing", &path, error))?;
-    Ok(lock)
+    let file = &lock.0;
+    let pid = std::process::id().to_string();
+    let written = file.write_all_at(pid.as_bytes(), 0);
+    match written.and_then(|()| file.set_len(pid.len() as u64)) {
+        // The process id only improves a message, and must not keep a broker from starting on a full disk.
+        Err(error) if !lacks_space(&error) => Err(StorageError::io("writing", &path, error)),
+        _ => Ok(lock),
+    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Disks that fill up, clocks that step, and random numbers to choose faults.
 
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -52,6 +53,10 @@ pub fn did(program: &str, args: &[&str]) -> Result<(), String> {
 
 impl SmallDisk {
     pub fn mount(bytes: u64) -> Result<Self, String> {
+        Self::mount_made_by(&["mkfs.ext4", "-q", "-F", "-m", "0"], bytes)
+    }
+
+    fn mount_made_by(mkfs: &[&str], bytes: u64) -> Result<Self, String> {
         let dir = scratch();
         let image = dir.path().join("image");
         let at = dir.path().join("mounted");
@@ -59,7 +64,7 @@ impl SmallDisk {
         let file = std::fs::File::create(&image).map_err(|error| error.to_string())?;
         file.set_len(bytes).map_err(|error| error.to_string())?;
         let path = |path: &Path| path.display().to_string();
-        did("mkfs.ext4", &["-q", "-F", "-m", "0", &path(&image)])?;
+        did(mkfs[0], &[&mkfs[1..], &[&path(&image)]].concat())?;
         did("mount", &["-o", "loop", &path(&image), &path(&at)])?;
         Ok(Self { at, _dir: dir })
     }
@@ -75,6 +80,26 @@ impl SmallDisk {
             &["-l", &size.to_string(), &filler.display().to_string()],
         );
         taken.unwrap_or_else(|e| panic!("{e}"));
+        file.sync_all().expect("a flush");
+        filler
+    }
+
+    /// Lets the file `filler` take every block that is left, as another program would. Returns its path.
+    pub fn take_last_block(&self) -> PathBuf {
+        let filler = self.at.join("filler");
+        let mut options = std::fs::File::options();
+        let file = options.create(true).append(true).open(&filler);
+        let file = file.expect("a file");
+        // Blocks that were just freed become available with the next commit of the journal.
+        did("sync", &["-f", &filler.display().to_string()]).expect("a flush");
+        let mut bytes = 1 << 30;
+        while bytes >= 1024 {
+            let end = file.metadata().expect("its length").len() as i64;
+            // SAFETY: `file` keeps the descriptor open, and the call takes no pointers.
+            if unsafe { libc::fallocate(file.as_raw_fd(), 0, end, bytes) } != 0 {
+                bytes /= 2;
+            }
+        }
         file.sync_all().expect("a flush");
         filler
     }
@@ -99,9 +124,21 @@ impl Drop for SmallDisk {
 
 /// Mounts a small disk. If the host cannot, reports the test as skipped, or fails in CI.
 pub fn small_disk(bytes: u64) -> Option<SmallDisk> {
-    match SmallDisk::mount(bytes) {
+    or_skip(SmallDisk::mount(bytes))
+}
+
+/// Mounts the smallest XFS that can be made.
+pub fn small_xfs() -> Option<SmallDisk> {
+    or_skip(SmallDisk::mount_made_by(&["mkfs.xfs", "-q"], 300 << 20))
+}
+
+fn or_skip(mounted: Result<SmallDisk, String>) -> Option<SmallDisk> {
+    match mounted {
         Ok(disk) => Some(disk),
-        Err(why) if std::env::var("CI").as_deref() == Ok("true") => {
+        Err(why)
+            if std::env::var("CI").as_deref() == Ok("true")
+                && !why.starts_with("mkfs.xfs: No such") =>
+        {
             panic!("a small file system cannot be mounted: {why}")
         }
         Err(why) => {

@@ -395,7 +395,7 @@ fn watch_dirs(
 /// Hands clients the certificate that was made at this start.
 fn export_certificate(config: &Config, tls: &ClientTls) -> Result<(), ServeError> {
     match (tls.self_signed_pem(), &config.tls_cert_export) {
-        (Some(pem), Some(path)) => std::fs::write(path, pem).map_err(|error| {
+        (Some(pem), Some(path)) => write_in_place(path, pem.as_bytes()).map_err(|error| {
             let what = format!("cannot write tls-cert-export {}", path.display());
             start_error(&what, &error)
         })?,
@@ -404,6 +404,21 @@ fn export_certificate(config: &Config, tls: &ClientTls) -> Result<(), ServeError
         ),
         (None, Some(_)) => tracing::warn!("tls-cert-export is ignored because client-cert is set"),
         (None, None) => {}
+    }
+    Ok(())
+}
+
+/// Keeps the blocks that the file has, because a full disk might not give them back.
+fn write_in_place(path: &std::path::Path, content: &[u8]) -> std::io::Result<()> {
+    let mut options = std::fs::File::options();
+    let mut file = options
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)?;
+    std::io::Write::write_all(&mut file, content)?;
+    if file.metadata()?.is_file() {
+        file.set_len(content.len() as u64)?;
     }
     Ok(())
 }

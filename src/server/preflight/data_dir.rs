@@ -37,11 +37,21 @@ pub(super) fn check_data_dir(facts: &dyn HostFacts, dir: &Path) -> Check {
                 Some(cause) => check.warn(cause, other_directory()),
             }
         }
+        // Only a running broker can free the space that its records take.
+        Err(failure) if lacks_space(&failure) && dir.join("lock").exists() => {
+            let (cause, remedy) = explain(dir, &failure);
+            let cause = format!("{cause}; the broker starts, serves reads and can free space");
+            Check::ok("data-directory", describe(dir, &failure.place), needed).warn(cause, remedy)
+        }
         Err(failure) => {
             let (cause, remedy) = explain(dir, &failure);
             Check::ok("data-directory", describe(dir, &failure.place), needed).fail(cause, remedy)
         }
     }
+}
+
+fn lacks_space(failure: &DirectIoFailure) -> bool {
+    matches!(failure.errno, libc::ENOSPC | libc::EDQUOT)
 }
 
 fn describe(dir: &Path, place: &DirectoryFacts) -> String {

@@ -411,6 +411,9 @@ impl Core {
                     let ready = ReadySegment { seq };
                     if from_reserve {
                         self.machine.on_reserve_segment(ready);
+                        let allocated = &self.pool.gauges.reserve_allocated_bytes;
+                        self.machine
+                            .on_reserve_allocated(allocated.load(Ordering::Relaxed));
                     } else {
                         self.machine.on_segment_ready(ready);
                     }

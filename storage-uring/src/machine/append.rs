@@ -71,7 +71,7 @@ impl CommitMachine {
             Some(ReserveUse::Essential) => self.check_queue(total)?,
             _ => self.check_queue_up_to(self.config.max_queued_bytes, total)?,
         }
-        self.check_space_for_records(total, reserve)?;
+        self.check_space_for_records(log, total, reserve)?;
         let first = self.logs.get(log).tail;
         let mut first_group = None;
         let mut label = &[][..];

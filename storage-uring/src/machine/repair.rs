@@ -244,7 +244,7 @@ impl CommitMachine {
         }
         let total = self.check_fits(log, payloads.clone(), labels)?;
         self.check_queue(total)?;
-        self.check_space_for_records(total, None)?;
+        self.check_space_for_records(log, total, None)?;
         // A patch gets commit groups of its own, so that it shares no extent with an append.
         self.close_open();
         self.logs.get_mut(log).tail = first;

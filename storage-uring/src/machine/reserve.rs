@@ -4,11 +4,15 @@
 //! of the last segment. Events, and records that are appended [from the reserve](ReserveUse), use the rest of that
 //! segment and then *reserve segments*. Those are sparse files that are sealed early, so that the sweep can rewrite or
 //! free them while the disk stays full.
+//!
+//! If another program has taken the reserve too, only blocks that a segment has already can be written. What frees
+//! space may then use more of those than what does not.
 
-use super::{CommitMachine, ReadySegment};
+use super::{CommitMachine, LogRef, ReadySegment};
 use crate::error::AppendError;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::ALIGN;
+use crate::name::LogKind;
 
 /// A reserve segment is sealed after this many bytes, or after a quarter of `segment_bytes` if that is less.
 const RESERVE_SEGMENT_BYTES: u64 = 2 << 20;
@@ -32,6 +36,8 @@ pub(super) struct Space {
     is_in_reserve: bool,
     /// The *ordinal* of the newest reserve segment. Ordinals number the segments used since startup, from 1.
     reserve_ordinal: u64,
+    /// The bytes at the start of the newest reserve segment that have their blocks already.
+    allocated_bytes: u64,
     /// Appends have timed out waiting for disk space. Later ones fail at once, until the machine is given a new
     /// segment.
     has_timed_out: bool,
@@ -69,6 +75,10 @@ impl CommitMachine {
         self.waiting_for_segment_since_us = None;
     }
 
+    pub(crate) fn on_reserve_allocated(&mut self, allocated_bytes: u64) {
+        self.space.allocated_bytes = allocated_bytes;
+    }
+
     /// Reports that no further ordinary segment can be created now.
     pub fn on_no_space(&mut self) {
         self.space.is_exhausted = true;
@@ -104,16 +114,28 @@ impl CommitMachine {
         if !self.space.is_exhausted || !self.ready.is_empty() {
             return false;
         }
-        let is_running_out = match self.space.is_in_reserve {
-            true => self.plan.1 > self.reserve_segment_bytes(),
-            false => self.room_in_segments() < self.room_for_events() / 2,
+        if self.is_planned_ahead() {
+            // With nothing queued, a write has found no space and ended its segment, so not even an event fits.
+            return self.space.awaits_reserve || self.is_idle();
+        }
+        let is_running_out = if self.space.is_in_reserve {
+            let has_no_blocks = self.space.allocated_bytes == 0 && self.is_reserve_gone();
+            has_no_blocks || self.plan.1 > self.reserve_segment_bytes()
+        } else {
+            self.room_in_segments() < self.room_for_events() / 2
         };
-        self.space.awaits_reserve || (is_running_out && !self.is_planned_ahead())
+        self.space.awaits_reserve || is_running_out
+    }
+
+    fn is_reserve_gone(&self) -> bool {
+        let free_bytes = self.space.free_bytes;
+        free_bytes.is_some_and(|free| free < RESERVE_FLOOR_BYTES)
     }
 
     /// Fails with `DiskFull` unless `total` bytes of records fit, may use the reserve, or may wait for space.
     pub(super) fn check_space_for_records(
         &mut self,
+        log: LogRef,
         total: usize,
         reserve: Option<ReserveUse>,
     ) -> Result<(), AppendError> {
@@ -122,7 +144,7 @@ impl CommitMachine {
         }
         let is_taken = self.has_room(total, self.room_for_events())
             || match reserve {
-                Some(reserve) => self.take_from_reserve(total, reserve),
+                Some(reserve) => self.take_from_reserve(log, total, reserve),
                 None => self.may_wait_for_space(),
             };
         self.space.has_refused |= !is_taken;
@@ -137,11 +159,37 @@ impl CommitMachine {
             && !(space.has_timed_out || space.is_in_reserve || space.awaits_reserve)
     }
 
-    fn take_from_reserve(&mut self, total: usize, reserve: ReserveUse) -> bool {
+    /// Whether the disk has blocks for `total` bytes of records that may use the reserve.
+    fn has_blocks_for(&self, log: LogRef, total: usize, reserve: ReserveUse) -> bool {
+        let bytes = total as u64;
+        let is_short = |free: &u64| *free < bytes + RESERVE_FLOOR_BYTES;
+        let Some(free_bytes) = self.space.free_bytes.filter(is_short) else {
+            return true;
+        };
+        // Of streams, only trims and what must be stored before a trim get here.
+        let frees_space = self.logs.get(log).name.kind == LogKind::Stream;
+        let is_essential = reserve == ReserveUse::Essential;
+        if !self.space.is_in_reserve {
+            return is_essential
+                || (frees_space && self.has_room(total, self.room_kept_for_events()));
+        }
+        if self.space.allocated_bytes == 0 {
+            return is_essential;
+        }
+        // The last quarter is for events, which retention and removals write.
+        let quarters = if frees_space { 3 } else { 2 };
+        let used_bytes = self
+            .config
+            .segment_bytes
+            .saturating_sub(self.room_in_segments());
+        used_bytes + bytes <= (self.space.allocated_bytes + free_bytes) / 4 * quarters
+    }
+
+    fn take_from_reserve(&mut self, log: LogRef, total: usize, reserve: ReserveUse) -> bool {
         let (space, bytes) = (&self.space, total as u64);
-        let is_affordable = reserve == ReserveUse::Essential
-            || (space.limited_bytes + bytes <= self.config.segment_bytes / 2
-                && (space.free_bytes).is_none_or(|free| free >= bytes + RESERVE_FLOOR_BYTES));
+        let is_within_limit = reserve == ReserveUse::Essential
+            || space.limited_bytes + bytes <= self.config.segment_bytes / 2;
+        let is_affordable = is_within_limit && self.has_blocks_for(log, total, reserve);
         // Until a next segment exists, limit the records in a reserve segment, so that room remains for events.
         let is_overgrown = space.is_in_reserve
             && self.plan.0 == self.last_ordinal()

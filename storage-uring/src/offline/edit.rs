@@ -16,6 +16,7 @@ use crate::recovery::scan::{ScanOptions, Since};
 use crate::recovery::{
     accepted, check_not_emptied, recover_locked, scan_all, Logs, RecoveredSet, RecoveryProgress,
 };
+use crate::segment_pool::restore_held_files;
 
 /// Which records to keep of a log with *holes* (offsets lost to damage). A log must be one unbroken run of offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,6 +119,9 @@ impl Editor {
             }
             writer.machine.request_close();
             writer.settle()?;
+            drop(writer);
+            // On a full disk, the edit has used a part of the reserve file, and the broker needs the rest to start.
+            restore_held_files(&self.data_dir.layout, core);
         }
         Ok(())
     }

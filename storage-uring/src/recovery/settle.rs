@@ -9,6 +9,7 @@
 //! removed before the segment is. Such data may be a complete group that was undone on a full disk, which without the
 //! link would pass as part of the log.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use serde::Serialize;
@@ -16,6 +17,7 @@ use serde::Serialize;
 use super::scan::CoreScan;
 use crate::datadir::{sync_dir, Layout};
 use crate::error::StorageError;
+use crate::segment_pool::restore_held_files;
 
 /// One change to a core directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -139,15 +141,14 @@ pub(crate) fn check(scan: &CoreScan) -> Result<(), StorageError> {
     })
 }
 
-/// Removes the spare files of a core directory, and makes the changes that `steps` lists.
+/// Removes the spare files of a core directory but one, and makes the changes that `steps` lists.
 pub(super) fn carry_out(
     layout: &Layout,
     scan: &CoreScan,
     boot_epoch: u64,
 ) -> Result<(), StorageError> {
     for spare in layout.spares(scan.core)? {
-        std::fs::remove_file(&spare)
-            .map_err(|error| StorageError::io("removing", &spare, error))?;
+        discard(layout, scan, &spare)?;
     }
     for step in steps(scan) {
         match step {
@@ -158,9 +159,7 @@ pub(super) fn carry_out(
                     .map_err(|error| StorageError::io("renaming", &file, error))?;
             }
             SettleStep::Remove { segment } => {
-                let file = layout.segment(scan.core, segment);
-                std::fs::remove_file(&file)
-                    .map_err(|error| StorageError::io("removing", &file, error))?;
+                discard(layout, scan, &layout.segment(scan.core, segment))?;
             }
             SettleStep::Shorten { segment, bytes } => {
                 shorten(&layout.segment(scan.core, segment), bytes)?;
@@ -171,7 +170,33 @@ pub(super) fn carry_out(
             }
         }
     }
+    if has_records(scan) {
+        restore_held_files(layout, scan.core);
+    }
     Ok(())
+}
+
+fn has_records(scan: &CoreScan) -> bool {
+    let mut segments = scan.uses.iter();
+    segments.any(|(_, segment)| !segment.logs.is_empty())
+}
+
+/// Removes a file, or makes it the kept spare if it is the largest so far. The segment thread removes that one as soon
+/// as it can create a segment; on a full disk its blocks are the room for a rewrite.
+fn discard(layout: &Layout, scan: &CoreScan, file: &Path) -> Result<(), StorageError> {
+    let blocks = |path: &Path| {
+        let found = path.symlink_metadata().ok();
+        let own = found.filter(|found| found.is_file() && found.nlink() == 1);
+        own.map_or(0, |found| found.blocks())
+    };
+    let kept = layout.kept_spare(scan.core);
+    let is_useful = has_records(scan) && blocks(file) > 0;
+    let is_kept = is_useful
+        && (file == kept || (blocks(file) > blocks(&kept) && std::fs::rename(file, &kept).is_ok()));
+    if is_kept {
+        return Ok(());
+    }
+    std::fs::remove_file(file).map_err(|error| StorageError::io("removing", file, error))
 }
 
 fn shorten(file: &Path, len: u64) -> Result<(), StorageError> {

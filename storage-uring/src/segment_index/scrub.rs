@@ -38,6 +38,8 @@ const SOON: Duration = Duration::from_secs(60);
 const PERIOD: Duration = Duration::from_secs(24 * 3600);
 /// An index is written only if this much disk space stays free, for the writes that reclaim space.
 const FREE_BYTES_LEFT: u64 = 4 << 20;
+/// How often the free space is read while an index waits for room.
+const ROOM_POLL: Duration = Duration::from_secs(1);
 const QUEUE: usize = 256;
 
 pub(crate) enum Notice {
@@ -100,6 +102,7 @@ impl Scrubber {
             gauges,
             segments: BTreeMap::new(),
             urgent: BTreeSet::new(),
+            awaiting_room: BTreeMap::new(),
             unsealed_suspect: None,
             stopped: false,
         };
@@ -165,6 +168,8 @@ struct ScrubWorker {
     segments: BTreeMap<u64, Entry>,
     /// Segments that are read first and faster: those without an index, or suspected of damage.
     urgent: BTreeSet<u64>,
+    /// Segments whose index the disk had no room for, with the free space that it needs.
+    awaiting_room: BTreeMap<u64, u64>,
     unsealed_suspect: Option<u64>,
     stopped: bool,
 }
@@ -191,9 +196,22 @@ impl ScrubWorker {
             let now = Instant::now();
             match self.segments.iter().map(|(seq, it)| (it.due, *seq)).min() {
                 Some((due, seq)) if due <= now => self.check(seq, false),
+                _ if !self.awaiting_room.is_empty() => {
+                    self.take_notice(now + ROOM_POLL);
+                    self.retry_with_room();
+                }
                 next => _ = self.take_notice(next.map_or(now + PERIOD, |(due, _)| due)),
             }
         }
+    }
+
+    /// Indexes the segments again whose index now fits on the disk.
+    fn retry_with_room(&mut self) {
+        let free = free_bytes(&self.data_dir.layout.core(self.core)).unwrap_or(0);
+        let fitting = self
+            .awaiting_room
+            .extract_if(.., |_, needed| *needed <= free);
+        self.urgent.extend(fitting.map(|(seq, _)| seq));
     }
 
     fn set(&mut self, seq: u64, entry: Option<Entry>) {
@@ -269,18 +287,24 @@ impl ScrubWorker {
 
     fn forget(&mut self, seq: u64) {
         self.set(seq, None);
+        self.awaiting_room.remove(&seq);
         self.gauges.damaged().remove(&(self.core, seq));
         // If this fails, the next start removes the index.
         drop(file::remove(&self.data_dir.layout, self.core, seq));
     }
 
-    fn store(&self, seq: u64, index: &SegmentIndex, stamp: Stamp) -> bool {
+    fn store(&mut self, seq: u64, index: &SegmentIndex, stamp: Stamp) -> bool {
         let (layout, core, bytes) = (&self.data_dir.layout, self.core, index.encode(stamp));
         let needed = bytes.len() as u64 + FREE_BYTES_LEFT;
-        free_bytes(&layout.core(core)).is_ok_and(|free| free >= needed)
-            && file::store(layout, core, seq, &bytes)
-                .inspect_err(|error| tracing::warn!(core, segment = seq, %error, "an index cannot be stored"))
-                .is_ok()
+        if !free_bytes(&layout.core(core)).is_ok_and(|free| free >= needed) {
+            self.awaiting_room.insert(seq, needed);
+            return false;
+        }
+        file::store(layout, core, seq, &bytes)
+            .inspect_err(
+                |error| tracing::warn!(core, segment = seq, %error, "an index cannot be stored"),
+            )
+            .is_ok()
     }
 
     fn check(&mut self, seq: u64, is_urgent: bool) {

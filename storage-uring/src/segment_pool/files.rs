@@ -6,29 +6,14 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use crate::atomic_file::rename_with;
 use crate::slab::SlabWriter;
 
 /// Renames a file, and fails if `to` exists: that file may be the only copy of some records.
 pub(super) fn rename_to_new(from: &Path, to: &Path) -> io::Result<()> {
-    let c_path = |path: &Path| {
-        std::ffi::CString::new(path.as_os_str().as_encoded_bytes())
-            .map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))
-    };
-    let (old, new) = (c_path(from)?, c_path(to)?);
-    // SAFETY: both paths are nul-terminated and live until the call returns.
-    let renamed = unsafe {
-        libc::renameat2(
-            libc::AT_FDCWD,
-            old.as_ptr(),
-            libc::AT_FDCWD,
-            new.as_ptr(),
-            libc::RENAME_NOREPLACE,
-        )
-    };
-    if renamed == 0 {
+    let Err(error) = rename_with(from, to, libc::RENAME_NOREPLACE) else {
         return Ok(());
-    }
-    let error = io::Error::last_os_error();
+    };
     match error.raw_os_error() {
         // Not every file system supports `RENAME_NOREPLACE`. A hard link also fails if the name exists.
         Some(libc::EINVAL | libc::ENOSYS | libc::EOPNOTSUPP) => {
@@ -75,6 +60,16 @@ pub(super) fn allocate_zeros(file: &File, at: u64, len: u64) -> io::Result<bool>
     match error.raw_os_error() {
         Some(libc::EOPNOTSUPP | libc::ENOSYS | libc::EINVAL) => Ok(false),
         _ => Err(error),
+    }
+}
+
+/// Gives the first `len` bytes of a file their blocks, and extends the file to that length if it is shorter.
+pub(super) fn allocate(file: &File, len: u64) -> io::Result<()> {
+    let len = i64::try_from(len).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
+    // SAFETY: `file` keeps the descriptor open, and the call takes no pointers.
+    match unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, len) } {
+        0 => Ok(()),
+        errno => Err(io::Error::from_raw_os_error(errno)),
     }
 }
 

@@ -4,45 +4,21 @@
 //! *spare list*, a file that is kept for this.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use super::recycling::OldFile;
 use super::{FreeRequest, NameFault, PoolEvent, Worker};
-use crate::atomic_file::write_and_rename;
+use crate::atomic_file::{lacks_space, overwrite, write_and_rename};
 
 /// Room for about 1,300 runs of freed segments.
-const SPARE_LIST_BYTES: usize = 64 << 10;
-
-/// Gives a file new content in the blocks that it has.
-fn overwrite(path: &Path, content: &[u8]) -> io::Result<File> {
-    let mut file = File::options()
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .custom_flags(libc::O_NOFOLLOW)
-        .open(path)?;
-    file.write_all(content)?;
-    file.set_len(content.len() as u64)?;
-    Ok(file)
-}
-
-fn lacks_space(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-    )
-}
+pub(super) const SPARE_LIST_BYTES: usize = 64 << 10;
 
 impl Worker {
     fn spare_list(&self) -> PathBuf {
-        self.config
-            .data_dir
-            .layout
-            .freed(self.config.core)
-            .with_extension("spare")
+        self.config.data_dir.layout.spare_list(self.config.core)
     }
 
     /// If this fails, the next freed segment becomes the spare list.
@@ -97,11 +73,18 @@ impl Worker {
         let path = self.config.data_dir.layout.segment(self.config.core, seq);
         let fingerprints = self.take_fingerprints(seq);
         // Blocks that pass through the file system may be taken by whatever has filled the disk.
-        if !self.has_spare_list && std::fs::rename(&path, self.spare_list()).is_ok() {
+        let is_only_name = path.metadata()?.nlink() == 1;
+        if !self.has_spare_list && is_only_name && std::fs::rename(&path, self.spare_list()).is_ok()
+        {
             self.prepare_spare_list();
             if !self.has_spare_list {
-                std::fs::remove_file(self.spare_list())?;
+                // The few blocks of a short segment still take the next list.
+                let file = File::options().write(true).open(self.spare_list())?;
+                file.set_len(file.metadata()?.len().min(SPARE_LIST_BYTES as u64))?;
             }
+            return Ok(());
+        }
+        if self.keep_as_reserve_file(&path)? {
             return Ok(());
         }
         // If free space has fallen well below the reserve, remove the file instead of recycling it.

@@ -134,6 +134,8 @@ pub struct PoolGauges {
     pub is_waited_for: AtomicBool,
     /// Whether the core needs a reserve segment.
     pub(crate) needs_reserve: AtomicBool,
+    /// The bytes at the start of the newest reserve segment that have their blocks already.
+    pub(crate) reserve_allocated_bytes: AtomicU64,
     /// Disk space that waits to be freed or rewritten, set by the core.
     pub(crate) debt_bytes: AtomicU64,
     pub(crate) foreground: Arc<Foreground>,

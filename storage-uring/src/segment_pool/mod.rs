@@ -16,6 +16,7 @@ mod freeing;
 mod handle;
 mod marking;
 mod recycling;
+mod reserve_file;
 mod rewriting;
 mod shortage;
 mod spares;
@@ -42,6 +43,7 @@ pub use files::free_bytes;
 use fill::Meter;
 pub(crate) use handle::OldContent;
 pub use handle::{PoolEvent, PoolGauges, RewrittenSegment, SegmentPool, SegmentPoolConfig};
+pub(crate) use reserve_file::restore_held_files;
 use spares::{Refill, Spare};
 
 /// How often the thread checks the free space and, on a full disk, retries creating a segment.
@@ -92,6 +94,9 @@ struct Worker {
     to_free: VecDeque<FreeRequest>,
     /// See `freeing`.
     has_spare_list: bool,
+    /// The sizes of the two files of `reserve_file`; 0 for one that is missing.
+    reserve_file_bytes: u64,
+    kept_spare_bytes: u64,
     /// The segment to be rewritten.
     rewrite: Option<RewriteJob>,
     replaced: Option<rewriting::Replaced>,
@@ -128,6 +133,8 @@ impl Worker {
             fingerprints: None,
             to_free: VecDeque::new(),
             has_spare_list: false,
+            reserve_file_bytes: 0,
+            kept_spare_bytes: 0,
             rewrite: None,
             replaced: None,
             started: Instant::now(),
@@ -147,8 +154,10 @@ impl Worker {
 
     fn run(mut self) {
         self.prepare_spare_list();
+        self.find_held_files();
         self.check_free_space();
         while !self.stopped {
+            self.replenish();
             let has_spare_to_hand_over = self.pending > 0 && !self.spares.is_empty();
             let is_stuck = self.gauges.no_space.load(Ordering::Relaxed) && !has_spare_to_hand_over;
             if self.rewrite.is_none() && (!self.has_to_make_spares() || is_stuck) {

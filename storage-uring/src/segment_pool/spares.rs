@@ -9,6 +9,7 @@ use std::time::Instant;
 use super::files::{rename_to_new, write_aligned};
 use super::fill::LARGE_COMMIT_BYTES;
 use super::{NameFault, PoolEvent, Worker, TICK};
+use crate::atomic_file::lacks_space;
 use crate::datadir::SEQUENCE_MAX;
 use crate::format::reuse::Fingerprints;
 use crate::format::segment::SegmentHeader;
@@ -22,8 +23,11 @@ pub(super) struct Spare {
 
 pub(super) enum Content {
     Zeros,
-    /// The disk is full, so the file is sparse, and its writes take their space from the reserve.
-    Holes,
+    /// The disk is full, so the file is sparse, and its writes beyond `allocated_bytes` take their space from the
+    /// reserve.
+    Holes {
+        allocated_bytes: u64,
+    },
     /// What a former segment held, followed by these fingerprints of it.
     Old(Fingerprints),
 }
@@ -41,7 +45,7 @@ impl Worker {
     }
 
     pub(super) fn push_spare(&mut self, spare: Spare) {
-        let from_reserve = matches!(spare.content, Content::Holes);
+        let from_reserve = matches!(spare.content, Content::Holes { .. });
         self.gauges.no_space.store(from_reserve, Ordering::Relaxed);
         if from_reserve {
             self.note_shortage(&io::Error::from_raw_os_error(libc::ENOSPC));
@@ -66,6 +70,9 @@ impl Worker {
 
     /// Gives up a spare, to make room for work that frees more. Returns false if there is none.
     pub(super) fn remove_spare(&mut self) -> bool {
+        if self.remove_kept_spare() {
+            return true;
+        }
         let spare = self
             .to_erase
             .pop()
@@ -88,16 +95,38 @@ impl Worker {
     }
 
     fn make_spare(&mut self) -> io::Result<Spare> {
+        let is_first = self.gauges.segments_made.load(Ordering::Relaxed) == 0;
+        let needs_reserve = self.pending > 0
+            && self.spares.is_empty()
+            && (is_first || self.gauges.needs_reserve.swap(false, Ordering::Relaxed));
+        let sparse_from_bytes = if !needs_reserve {
+            None
+        } else if !is_first {
+            Some(RESERVE_FLOOR_BYTES)
+        } else if self.has_reserve_file() {
+            // Without its first segment a run can store no trim, so that one must not depend on free space.
+            None
+        } else {
+            Some(RESERVE_FLOOR_BYTES / 8)
+        };
+        match self.make_file(sparse_from_bytes) {
+            Err(error) if needs_reserve && lacks_space(&error) => self.take_reserve_file(),
+            made => made,
+        }
+    }
+
+    /// On a full disk, the file is sparse if `sparse_from_bytes` are free.
+    fn make_file(&mut self, sparse_from_bytes: Option<u64>) -> io::Result<Spare> {
         let used = self.to_erase.pop();
         let is_used = used.is_some();
         let content = if is_used {
             Content::Zeros
         } else {
-            self.affordable_content()?
+            self.affordable_content(sparse_from_bytes)?
         };
         let path = used.unwrap_or_else(|| self.next_spare_path());
         let made = self.open(&path, !is_used, false).and_then(|file| {
-            if matches!(content, Content::Holes) {
+            if matches!(content, Content::Holes { .. }) {
                 file.set_len(self.config.segment_bytes)?;
                 file.sync_all()
             } else {
@@ -115,33 +144,18 @@ impl Worker {
     }
 
     /// What the free space allows a new file to hold.
-    fn affordable_content(&self) -> io::Result<Content> {
+    fn affordable_content(&mut self, sparse_from_bytes: Option<u64>) -> io::Result<Content> {
         let free = self.free_bytes()?;
-        if free
-            >= self
-                .config
-                .segment_bytes
-                .saturating_add(self.config.reserve_bytes)
-        {
+        let config = &self.config;
+        let needed = config.segment_bytes.saturating_add(config.reserve_bytes);
+        if free.saturating_add(self.kept_spare_bytes) >= needed {
+            self.remove_kept_spare();
             Ok(Content::Zeros)
-        } else if self.may_use_reserve(free) {
-            Ok(Content::Holes)
+        } else if sparse_from_bytes.is_some_and(|least| free >= least) {
+            Ok(Content::Holes { allocated_bytes: 0 })
         } else {
             Err(io::Error::from_raw_os_error(libc::ENOSPC))
         }
-    }
-
-    fn may_use_reserve(&self, free: u64) -> bool {
-        let gauges = &self.gauges;
-        // A run's first segment may use more of the reserve: without a segment, no trim can be stored to free space.
-        let floor = match gauges.segments_made.load(Ordering::Relaxed) {
-            0 => RESERVE_FLOOR_BYTES / 8,
-            _ if self.pending > 0 && gauges.needs_reserve.swap(false, Ordering::Relaxed) => {
-                RESERVE_FLOOR_BYTES
-            }
-            _ => return false,
-        };
-        self.spares.is_empty() && free >= floor
     }
 
     pub(super) fn hand_over(&mut self) {
@@ -161,7 +175,11 @@ impl Worker {
                 self.pending -= 1;
                 self.gauges.segments_made.fetch_add(1, Ordering::Relaxed);
                 self.expected_files = self.expected_files.saturating_sub(1);
-                let from_reserve = matches!(spare.content, Content::Holes);
+                let from_reserve = matches!(spare.content, Content::Holes { .. });
+                if let Content::Holes { allocated_bytes } = spare.content {
+                    let gauge = &self.gauges.reserve_allocated_bytes;
+                    gauge.store(allocated_bytes, Ordering::Relaxed);
+                }
                 self.send_fingerprints(spare.content);
                 self.notify(PoolEvent::Segment {
                     seq,
@@ -190,7 +208,7 @@ impl Worker {
         if let Some(queue) = &self.fingerprints {
             // This fails only if the core has ended.
             drop(queue.send(match content {
-                Content::Zeros | Content::Holes => {
+                Content::Zeros | Content::Holes { .. } => {
                     Fingerprints::of_zeros(self.config.segment_bytes)
                 }
                 Content::Old(fingerprints) => fingerprints,
@@ -212,7 +230,7 @@ impl Worker {
         let named = || -> io::Result<File> {
             let file = self.open(&spare.path, false, self.config.o_dsync)?;
             let block = match spare.content {
-                Content::Zeros | Content::Holes => header.encode(),
+                Content::Zeros | Content::Holes { .. } => header.encode(),
                 Content::Old(_) => header.encode_reused(),
             };
             write_aligned(&file, 0, &block)?;

@@ -44,6 +44,8 @@ impl Sealed {
         let (sender, fingerprints) = bounded(QUEUE);
         worker.fingerprints = Some(sender);
         worker.prepare_spare_list();
+        worker.check_free_space();
+        worker.replenish();
         let segment = data_dir.layout.segment(0, 1);
         let content = vec![7; 1 << 20];
         std::fs::write(&segment, &content).expect("writes");

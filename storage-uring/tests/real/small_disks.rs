@@ -6,6 +6,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use shard_executor::rt::{spawn_core, CoreSpec};
+use storage_uring::datadir::Layout;
 use storage_uring::{
     AppendError, CommitError, ControlEvent, LogRef, ReadError, ReserveUse, Storage, StorageConfig,
     StorageError,
@@ -285,6 +287,50 @@ fn a_trim_frees_space_on_a_disk_without_a_free_block() {
         });
         assert_eq!(recovered(&disk.at.join("data"), 1).report().damages, []);
     }
+}
+
+#[test]
+fn the_directory_of_a_former_core_is_swept_once_there_is_space_again() {
+    let Some(disk) = LoopFs::make(Kind::Ext4, 32 << 20, 512) else {
+        return;
+    };
+    let (root, data) = (disk.at.clone(), disk.at.join("data"));
+    let former = StorageConfig {
+        core_index: 1,
+        core_count: 2,
+        ..small_settings(&data)
+    };
+    on_core(former, async |storage| {
+        let log = storage.open_log(&name(0)).expect("opens");
+        for number in 0..40 {
+            assert!(appended(&storage, log, number).await);
+        }
+        storage.close().await.expect("closes");
+    });
+    let recovered = recovered(&data, 1);
+    for held in ["reserve.spare", "spare-kept.fxs"] {
+        drop(std::fs::remove_file(data.join("core-log/1").join(held)));
+    }
+    std::fs::create_dir_all(data.join("core-log/0")).expect("creates");
+    take_last_block(&root);
+    let core = spawn_core(CoreSpec::new(0), async move || {
+        let opened = Storage::open(small_settings(&data), recovered).await;
+        let storage = opened.expect("opens");
+        let log = storage.open_log(&name(0)).expect("opens");
+        // Lets the sweep find that it cannot create a segment.
+        shard_executor::rt::sleep(Duration::from_secs(1)).await;
+        std::fs::remove_file(root.join("other")).expect("removes");
+        until("a segment", || storage.stats().ready_segments > 0).await;
+        let trim = ControlEvent::Base(40);
+        storage.control(log, trim, 1, 0).expect("is taken");
+        let layout = Layout::new(&data);
+        until("freed segments", || {
+            layout.segments(1).expect("lists").len() < 3
+        })
+        .await;
+        storage.close().await.expect("closes");
+    });
+    core.expect("starts").join().expect("runs");
 }
 
 #[test]

@@ -4,6 +4,7 @@ mod checkpoints;
 mod damage;
 mod data_dir;
 mod full_disk;
+mod no_free_block;
 mod no_space;
 mod regrouping;
 mod retention;

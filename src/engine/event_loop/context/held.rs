@@ -6,6 +6,7 @@ use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::machines::cache::record::{is_copy, is_delete};
 use felix_uring_protocol::machines::shares::Tenant;
+use felix_uring_protocol::machines::stream::HeadTrim;
 use storage_uring::{LogKind, LogRef, ReserveUse};
 
 use super::{Context, Writer};
@@ -84,16 +85,22 @@ impl<H: Host> Context<H> {
     pub(super) fn reserve_use<'a>(
         &self,
         log: LogRef,
-        mut records: impl Iterator<Item = &'a [u8]> + Clone,
+        records: impl Iterator<Item = &'a [u8]> + Clone,
+        labels: &[(usize, &[u8])],
         writer: &Writer,
     ) -> Option<ReserveUse> {
         match (self.held.kinds.get(&log)?.0, writer) {
             (LogKind::Cursors | LogKind::DeadLetters, _) => Some(ReserveUse::Essential),
             (LogKind::Cache, _) if records.clone().all(is_delete) => Some(ReserveUse::Essential),
             // Compaction and retention copy a little in order to free more.
-            (LogKind::Cache, _) if records.all(is_copy) => Some(ReserveUse::Limited),
+            (LogKind::Cache, _) if records.clone().all(is_copy) => Some(ReserveUse::Limited),
             (_, Writer::Copies) => Some(ReserveUse::Limited),
             (_, Writer::Stream(it)) if matches!(it.reply, super::StreamReply::Trim(_)) => {
+                Some(ReserveUse::Limited)
+            }
+            (LogKind::Stream, Writer::Replica { .. })
+                if HeadTrim::among(records.clone(), labels).is_some() =>
+            {
                 Some(ReserveUse::Limited)
             }
             // A shard can change its leader only if a follower takes what the leader already has.

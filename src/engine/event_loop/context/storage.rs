@@ -279,7 +279,7 @@ impl<H: Host> Context<H> {
         writer: Writer,
     ) -> Result<Range<u64>, AppendError> {
         let reserve = match self.storage.is_out_of_segments() {
-            true => self.reserve_use(log, records.clone(), &writer),
+            true => self.reserve_use(log, records.clone(), labels, &writer),
             false => None,
         };
         let (tenant, bytes) = self.queue_share(log, records.clone())?;

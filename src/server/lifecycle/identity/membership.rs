@@ -55,7 +55,7 @@ pub(crate) fn storage_id(dir: &Path) -> Result<Id, ServeError> {
 
 /// Changes the storage id. The caller holds the directory's lock.
 pub fn disown(dir: &Path) -> io::Result<()> {
-    replace(&dir.join(DISOWNED), &rand::random::<[u8; 8]>())
+    Layout::new(dir).replace_small_file(&dir.join(DISOWNED), &rand::random::<[u8; 8]>())
 }
 
 /// The shards whose logs were deleted by hand, and that the catalog may still rely on: one a line.
@@ -77,9 +77,10 @@ pub fn read_disowned_shards(dir: &Path) -> Result<BTreeSet<ShardId>, ServeError>
 /// Replaces that list. The caller holds the directory's lock.
 pub fn disown_shards(dir: &Path, shards: &BTreeSet<ShardId>) -> io::Result<()> {
     let lines = String::from_iter(shards.iter().map(|shard| format!("{shard}\n")));
-    replace(&dir.join(DISOWNED_SHARDS), lines.as_bytes())
+    Layout::new(dir).replace_small_file(&dir.join(DISOWNED_SHARDS), lines.as_bytes())
 }
 
 pub(crate) fn forget_disowned_shards(dir: &Path) -> io::Result<()> {
-    remove(&dir.join(DISOWNED_SHARDS))
+    remove(&dir.join(DISOWNED_SHARDS))?;
+    std::fs::File::open(dir)?.sync_all()
 }

@@ -142,8 +142,12 @@ impl Membership {
         };
         if is_new || has_disowned {
             // No record may be stored before the directory knows its cluster.
-            membership
-                .save()
+            let saved = match membership.save() {
+                // A directory that knows its cluster must start on a full disk. `poll` tries again.
+                Err(error) if !is_new && error.kind() == std::io::ErrorKind::StorageFull => Ok(()),
+                saved => saved,
+            };
+            saved
                 .and_then(|()| files::remove_override(dir))
                 .map_err(|error| start_error("cannot write to the data directory", &error))?;
         }
