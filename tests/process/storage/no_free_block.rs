@@ -64,7 +64,7 @@ impl Scene {
     fn use_up_segments(&self) {
         self.runtime.block_on(async {
             let (_client, mut stream) = client(&self.brokers, 0).await;
-            for bytes in [512 << 10, 32 << 10] {
+            for bytes in [512 << 10, 32 << 10, 1] {
                 let record = vec![7; bytes];
                 while let PublishOutcome::Accepted { .. } = stream.publish("logs", &record).await {}
             }
