@@ -227,7 +227,7 @@ metrics! {
         counter udp_send_errors "udp_send_errors_total" "Failed sends, not counting full socket buffers and oversize datagrams.";
         counter udp_oversize "udp_oversize_datagrams_total" "Datagrams too large for the path; MTU discovery causes some on every connection.";
         counter udp_receive_errors "udp_receive_errors_total" "Receives that failed.";
-        gauge_max udp_gso_off "udp_segmentation_off" "1 when segmentation offload had to be switched off.";
+        gauge_max udp_gso_off "udp_segmentation_off" "1 while segmentation offload is switched off for some host.";
 
         gauge subscriptions "subscriptions" "Subscriptions open now.";
         gauge subscriptions_waiting "subscriptions_waiting" "Subscriptions that have records to deliver and wait for room in their client's send queue.";

@@ -8,13 +8,16 @@
 //! datagram without its ECN mark. A feature is switched off only when the send succeeds without it, because an
 //! undeliverable datagram gives the same errors. Nothing waits for a QUIC timeout.
 //!
+//! The kernel decides by the route, so a feature is switched off only for that host, and is tried again after a while.
+//!
 //! Invariants: every error but `WouldBlock` is counted by reason; at most one warning per socket; datagrams
 //! held back by `WouldBlock` go out before any newer one.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use super::socket::DatagramIo;
 
@@ -27,6 +30,10 @@ const MIN_BATCH_PACKETS: usize = 10;
 const MAX_BATCH_BYTES: usize = 65_507;
 /// The most single datagrams that wait for one system call. The first waits while the others are encrypted.
 const MAX_QUEUED: usize = 32;
+/// How long refusals are remembered. Trying again costs one failed system call for each host.
+const REFUSALS_LAST: Duration = Duration::from_secs(60);
+/// The most hosts for which a refusal is remembered. For any further one, each send is tried twice.
+const MAX_REFUSING_HOSTS: usize = 16_384;
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct SendCounters {
@@ -53,9 +60,9 @@ pub struct SendCounters {
     pub refused: u64,
     /// Send errors of any other kind.
     pub other: u64,
-    /// Whether batching was switched off because the kernel refused a batch.
+    /// Whether batching is switched off for some host because the kernel refused a batch.
     pub batching_off: bool,
-    /// Whether ECN was switched off because the kernel refused it.
+    /// Whether ECN is switched off for some host because the kernel refused it.
     pub ecn_off: bool,
 }
 
@@ -103,6 +110,22 @@ struct Address {
     src_ip: Option<IpAddr>,
 }
 
+/// The hosts on whose route the kernel has refused one feature.
+#[derive(Default)]
+struct RefusingHosts(HashSet<IpAddr>);
+
+impl RefusingHosts {
+    fn contains(&self, destination: SocketAddr) -> bool {
+        !self.0.is_empty() && self.0.contains(&destination.ip())
+    }
+
+    fn insert(&mut self, destination: SocketAddr) {
+        if self.0.len() < MAX_REFUSING_HOSTS {
+            self.0.insert(destination.ip());
+        }
+    }
+}
+
 /// One socket, and the datagrams that wait for the end of the turn or for room in its send buffer.
 pub(super) struct Outbox {
     pub(super) io: Box<dyn DatagramIo>,
@@ -111,6 +134,9 @@ pub(super) struct Outbox {
     queued_bytes: Vec<u8>,
     is_blocked: bool,
     warned: bool,
+    without_batches: RefusingHosts,
+    without_ecn: RefusingHosts,
+    forget_refusals_at: Option<Instant>,
 }
 
 impl Outbox {
@@ -122,12 +148,28 @@ impl Outbox {
             queued_bytes: Vec::new(),
             is_blocked: false,
             warned: false,
+            without_batches: RefusingHosts::default(),
+            without_ecn: RefusingHosts::default(),
+            forget_refusals_at: None,
         }
     }
 
-    /// Packets the next batch may have at packet size `mtu` and a congestion window of `window_bytes`.
-    pub(super) fn batch_packets(&self, mtu: u16, window_bytes: u64) -> usize {
-        if self.counters.batching_off {
+    /// Switches everything on again once the oldest refusal is `REFUSALS_LAST` old. Call it in every turn.
+    pub(super) fn forget_old_refusals(&mut self, now: Instant) {
+        let is_any_off = self.counters.batching_off || self.counters.ecn_off;
+        if !is_any_off || now < *self.forget_refusals_at.get_or_insert(now + REFUSALS_LAST) {
+            return;
+        }
+        self.without_batches = RefusingHosts::default();
+        self.without_ecn = RefusingHosts::default();
+        self.forget_refusals_at = None;
+        self.counters.batching_off = false;
+        self.counters.ecn_off = false;
+    }
+
+    /// Packets the next batch to `peer` may have at packet size `mtu` and a congestion window of `window_bytes`.
+    pub(super) fn batch_packets(&self, peer: SocketAddr, mtu: u16, window_bytes: u64) -> usize {
+        if self.without_batches.contains(peer) {
             return 1;
         }
         packets_for_path(mtu, window_bytes)
@@ -229,7 +271,9 @@ impl Outbox {
     ) -> quinn_udp::Transmit<'a> {
         quinn_udp::Transmit {
             destination: address.destination,
-            ecn: address.ecn.filter(|_| !self.counters.ecn_off),
+            ecn: address
+                .ecn
+                .filter(|_| !self.without_ecn.contains(address.destination)),
             contents,
             segment_size,
             src_ip: address.src_ip,
@@ -247,7 +291,7 @@ impl Outbox {
         let rest = &contents[from..];
         let is_batch = rest.len() > segment_bytes;
         let mut batch_error = None;
-        if is_batch && !self.counters.batching_off {
+        if is_batch && !self.without_batches.contains(address.destination) {
             match self.try_send(rest, address, Some(segment_bytes)) {
                 Ok(()) => return None,
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Some(from),
@@ -267,7 +311,12 @@ impl Outbox {
             // succeed even though the batch failed for exceeding the path MTU.
             if let (Some(error), Single::Sent) = (batch_error.take(), sent) {
                 self.counters.batching_off = true;
-                self.warn_once(&error, "turning UDP segmentation offload off");
+                self.without_batches.insert(address.destination);
+                self.warn_once(
+                    &error,
+                    address,
+                    "sending to that host without segmentation offload",
+                );
             }
             offset = end;
         }
@@ -280,7 +329,8 @@ impl Outbox {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Single::Blocked,
             Err(e) => e,
         };
-        if !is_offload_fault(&error) || address.ecn.is_none() || self.counters.ecn_off {
+        let was_marked = address.ecn.is_some() && !self.without_ecn.contains(address.destination);
+        if !is_offload_fault(&error) || !was_marked {
             return Single::Lost;
         }
         let unmarked = Address {
@@ -290,7 +340,8 @@ impl Outbox {
         match self.try_send(datagram, unmarked, None) {
             Ok(()) => {
                 self.counters.ecn_off = true;
-                self.warn_once(&error, "sending without ECN marks from now on");
+                self.without_ecn.insert(address.destination);
+                self.warn_once(&error, address, "sending to that host without ECN marks");
                 Single::SentUnmarked
             }
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => Single::Blocked,
@@ -322,12 +373,13 @@ impl Outbox {
         result
     }
 
-    fn warn_once(&mut self, error: &io::Error, remedy: &'static str) {
+    fn warn_once(&mut self, error: &io::Error, address: Address, remedy: &'static str) {
+        let host = address.destination.ip();
         let local = self.io.local_addr().ok();
         if std::mem::replace(&mut self.warned, true) {
-            tracing::debug!(%error, ?local, "the kernel refused a datagram; {remedy}");
+            tracing::debug!(%error, ?local, %host, "the kernel refused a datagram; {remedy}");
         } else {
-            tracing::warn!(%error, ?local, "the kernel refused a datagram; {remedy}");
+            tracing::warn!(%error, ?local, %host, "the kernel refused a datagram; {remedy}");
         }
     }
 }
@@ -368,6 +420,75 @@ mod tests {
             [10, 20, 45, 45]
         );
         assert_eq!(windows.map(|bytes| packets_for_path(8_952, bytes)), [7; 4]);
+    }
+
+    /// A socket that refuses batches to the first of two hosts, as a device without checksum offload does.
+    struct TwoRoutes;
+
+    const HOSTS: [[u8; 4]; 2] = [[127, 0, 0, 1], [127, 0, 0, 2]];
+
+    impl DatagramIo for TwoRoutes {
+        fn send(&mut self, transmit: &quinn_udp::Transmit<'_>) -> io::Result<()> {
+            if transmit.segment_size.is_some()
+                && transmit.destination.ip() == IpAddr::from(HOSTS[0])
+            {
+                return Err(io::Error::from_raw_os_error(libc::EIO));
+            }
+            Ok(())
+        }
+
+        fn recv(
+            &mut self,
+            _: &mut [io::IoSliceMut<'_>],
+            _: &mut [quinn_udp::RecvMeta],
+        ) -> io::Result<usize> {
+            Err(io::ErrorKind::WouldBlock.into())
+        }
+
+        fn poll_readable(
+            &mut self,
+            _: &mut std::task::Context<'_>,
+        ) -> std::task::Poll<io::Result<()>> {
+            std::task::Poll::Pending
+        }
+
+        fn max_gso_segments(&self) -> usize {
+            10
+        }
+
+        fn may_fragment(&self) -> bool {
+            false
+        }
+
+        fn local_addr(&self) -> io::Result<SocketAddr> {
+            Ok((HOSTS[0], 1).into())
+        }
+    }
+
+    #[test]
+    fn a_refused_batch_ends_offload_for_one_host_and_for_a_while() {
+        let mut outbox = Outbox::new(Box::new(TwoRoutes));
+        let peers = HOSTS.map(|host| SocketAddr::from((host, 1)));
+        for destination in peers {
+            let batch = quinn_proto::Transmit {
+                destination,
+                ecn: None,
+                size: 3,
+                segment_size: Some(1),
+                src_ip: None,
+            };
+            outbox.send(&batch, &[0; 3]);
+        }
+        assert_eq!(outbox.counters.calls, 3 + 1);
+        let start = Instant::now();
+        for (now, packets) in [(start, [1, 10]), (start + REFUSALS_LAST, [10, 10])] {
+            outbox.forget_old_refusals(now);
+            assert_eq!(
+                peers.map(|peer| outbox.batch_packets(peer, 1200, 0)),
+                packets
+            );
+            assert_eq!(outbox.counters.batching_off, packets[0] == 1);
+        }
     }
 
     #[test]

@@ -284,6 +284,7 @@ impl Pump {
     /// Sends what the turn produced. Returns true if a per-turn limit left output unsent.
     pub fn flush(&mut self, now: Instant) -> bool {
         for endpoint in &mut self.endpoints {
+            endpoint.outbox.forget_old_refusals(now);
             if endpoint.outbox.is_blocked() && endpoint.outbox.flush() {
                 endpoint.retry_at = None;
                 self.dirty.extend(endpoint.waiting.drain(..));
@@ -358,7 +359,11 @@ impl Pump {
             }
             calls_left -= 1;
             let (mtu, congestion) = (conn.proto.current_mtu(), conn.proto.congestion_state());
-            let packets = endpoint.outbox.batch_packets(mtu, congestion.window());
+            let packets = endpoint.outbox.batch_packets(
+                conn.proto.remote_address(),
+                mtu,
+                congestion.window(),
+            );
             self.send_buffer.clear();
             match conn
                 .proto
