@@ -296,11 +296,11 @@ metrics! {
         counter_per_core core_busy_us "core_busy_seconds_total" "Time that a core spent working, as opposed to sleeping or polling idly.";
         gauge_per_core core_busy_percent "core_busy_percent" "Percentage of the last second or two that a core spent working.";
         counter_per_core core_cpu_wait_us "core_cpu_wait_seconds_total" "Time in which a core had work and waited for its CPU, which other threads were using.";
-        counter_per_core link_congested_us "peer_congested_seconds_total" "Time in which one of a core's connections to other brokers lost packets, or its packets queued for over 10 ms.";
+        counter_per_core link_congested_us "peer_congested_seconds_total" "Time in which one of a core's connections to other brokers lost packets, or its round trip was over 10 ms above the shortest of the last 15 to 30 s.";
         counter link_sent_packets "peer_sent_packets_total" "QUIC packets sent to other brokers.";
         counter link_lost_packets "peer_lost_packets_total" "QUIC packets sent to other brokers that were lost.";
         gauge_max link_rtt_us "peer_round_trip_microseconds" "The longest smoothed round-trip time of the connections to other brokers.";
-        counter udp_overflows "udp_receive_overflows_total" "Datagrams that the kernel dropped because a socket's receive buffer was full.";
+        counter udp_overflows "udp_receive_overflows_total" "Datagrams that the kernel dropped because a socket's receive buffer was full. A batch that arrived with receive offload counts as one.";
         gauge_per_core core_shards "core_shards" "Shards that a core leads or follows.";
         counter core_repins "core_repins_total" "Times that a core had lost its pinning and was pinned again.";
         gauge cores_unpinned "unpinned_cores" "Cores whose CPU is offline or no longer in the broker's cpuset.";
