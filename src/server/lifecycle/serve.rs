@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use felix_uring_engine::event_loop::Control;
 use felix_uring_engine::metrics::{CoreMetrics, MetricsHub};
-use felix_uring_protocol::catalog::Catalog;
+use felix_uring_protocol::catalog::{Catalog, HostPort};
 use felix_uring_protocol::ids::NodeId;
 use shard_executor::rt::CoreHandle;
 use shard_executor::topology::{
@@ -34,6 +34,7 @@ use crate::config::{Config, CoreSelection, Loaded};
 use crate::host::catalog_outbox::INBOX_CAPACITY;
 use crate::preflight::{self, Demand, PreflightInput};
 use crate::quic::{bind_reuseport, ServerTls};
+use crate::tls::served::ServedCertificate;
 use crate::tls::{CertWatch, ClientTls, ExpiryWatch, PeerTls};
 
 /// Why a broker did not start or did not end in order.
@@ -261,6 +262,7 @@ impl Broker {
             .map_err(|error| start_error("cannot start the key fetcher", &error))?;
 
         export_certificate(&config, &client_tls)?;
+        warn_of_advertised_name(&config.node_id, &in_force, &client_tls, &peer_tls);
         let peer_tls = Arc::new(peer_tls);
         let inputs = CoreInputs {
             placement,
@@ -390,6 +392,16 @@ fn watch_dirs(
         });
     }
     Ok(watched)
+}
+
+fn warn_of_advertised_name(me: &NodeId, catalog: &Catalog, client: &ClientTls, peers: &PeerTls) {
+    let node = catalog.node_by_id(me.as_str());
+    let address = node.and_then(|node| HostPort::parse(&catalog.node(node).client_addr).ok());
+    let host = address.as_ref().map(HostPort::host);
+    let served = ServedCertificate::configured(me.as_str(), host, client, peers);
+    if let Some(why) = served.lacks_advertised_name() {
+        tracing::warn!("clients that are sent to this broker refuse its certificate: {why}");
+    }
 }
 
 /// Hands clients the certificate that was made at this start.

@@ -187,6 +187,16 @@ impl ServedCertificate {
         })
     }
 
+    /// Why clients refuse this broker at the host name that it advertises. Whatever name they were given, they verify
+    /// that one when they are sent to it.
+    pub(crate) fn lacks_advertised_name(&self) -> Option<String> {
+        let host = self.host.as_deref()?;
+        let is_name = matches!(ServerName::try_from(host), Ok(ServerName::DnsName(_)));
+        let source = "the host name that it advertises";
+        self.lacks_name(host, source, ", or advertise an IP address")
+            .filter(|_| is_name)
+    }
+
     fn lacks_name(&self, name: &str, source: &str, remedy: &str) -> Option<String> {
         (!self.is_valid_for(name)).then(|| {
             let names = self.names().join(", ");
@@ -232,7 +242,8 @@ impl ClientTrust {
             let why = broker
                 .wrong_time(now_s)
                 .or_else(|| self.wrong_authority(broker, reference, now_s))
-                .or_else(|| self.wrong_name(broker, name_rule.as_ref()))?;
+                .or_else(|| self.wrong_name(broker, name_rule.as_ref()))
+                .or_else(|| broker.lacks_advertised_name())?;
             let node = broker.node.clone();
             let message = format!("clients refuse the certificate of {node}: {why}");
             Some((node, message))

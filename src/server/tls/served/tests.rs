@@ -64,6 +64,22 @@ fn a_broker_needs_a_name_by_which_the_others_can_be_verified() {
 }
 
 #[test]
+fn a_broker_needs_the_host_name_that_it_advertises() {
+    let ca = new_ca();
+    let mut brokers = cluster(&[
+        (&ca, "f.example b1.example"),
+        (&ca, "f.example"),
+        (&ca, "f.example"),
+    ]);
+    brokers[0].host = Some("b1.example".into());
+    brokers[1].host = Some("b2.example".into());
+    for server_name in [None, Some("f.example")] {
+        let trust = ClientTrust::load(None, server_name).unwrap();
+        assert_eq!(refused(&trust, &brokers), "b2");
+    }
+}
+
+#[test]
 fn another_authority_passes_only_while_the_other_brokers_trust_it() {
     let old = new_ca();
     let new = new_ca();
