@@ -104,6 +104,8 @@ struct Port<'a> {
     client: &'a AdminClient,
     host: &'a str,
     addr: SocketAddr,
+    /// The further addresses of `host`.
+    others: Vec<SocketAddr>,
     timeout: Duration,
 }
 
@@ -115,7 +117,7 @@ impl Port<'_> {
     fn get(&self, path: &str) -> Result<HttpResponse, CommandError> {
         let answer = self
             .client
-            .get(self.host, self.addr, path, self.timeout)
+            .get_from_any(self.host, (self.addr, &self.others), path, self.timeout)
             .map_err(unreachable)?;
         match answer.refusal() {
             Some(why) => Err(CommandError::new(
@@ -221,12 +223,14 @@ fn resolve<'a>(
     let host = client.host_of(text).map_err(CommandError::usage)?;
     host.to_socket_addrs()
         .ok()
-        .and_then(|mut found| found.next())
-        .map(|addr| Port {
-            client,
-            host,
-            addr,
-            timeout,
+        .and_then(|mut found| {
+            Some(Port {
+                client,
+                host,
+                addr: found.next()?,
+                others: found.collect(),
+                timeout,
+            })
         })
         .ok_or_else(|| {
             CommandError::usage(format!(

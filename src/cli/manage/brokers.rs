@@ -128,10 +128,11 @@ fn ask<T: DeserializeOwned>(
     timeout: Duration,
 ) -> Result<T, Box<dyn std::error::Error>> {
     let host = client().host_of(address)?;
-    let addr = host.to_socket_addrs()?.next().ok_or("it has no address")?;
+    let addrs = Vec::from_iter(host.to_socket_addrs()?);
+    let (first, others) = addrs.split_first().ok_or("it has no address")?;
     let deadline = Instant::now() + timeout;
     loop {
-        let answer = client().get(host, addr, path, timeout)?;
+        let answer = client().get_from_any(host, (*first, others), path, timeout)?;
         if let Some(why) = answer.refusal() {
             // Some callers pass over a broker that does not answer, but this one would if it were asked rightly.
             static WARNED: Once = Once::new();

@@ -18,6 +18,7 @@ use felix_uring_protocol::wire::internal::{
     Text,
 };
 use felix_uring_server::tls::PeerTls;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use tokio::runtime::Handle;
@@ -142,33 +143,53 @@ impl Dialler {
         Ok(Link::new(node, &self.runtime, connection, send, receive))
     }
 
-    /// Connects to the first address of `host_port` that answers.
+    /// Tries all addresses of `host_port` at once, and keeps the first that answers.
     pub(super) fn dial(&self, node: &NodeId, host_port: &str) -> Attempt<Greeted> {
         let peer = format!("{node} at {host_port}");
-        let mut error = "its name has no address".into();
-        for remote in host_port.to_socket_addrs().map_err(|it| lost(&peer, &it))? {
-            match self.runtime.block_on(self.connect(node, remote)) {
-                Ok(link) => return Greeted::await_answer(link),
-                Err(failed) => {
-                    // The next attempt gets another source port, in case the network drops only this flow.
-                    locked(&self.endpoints).remove(&any_local(remote.is_ipv4()));
-                    error = failed;
+        let remotes = host_port
+            .to_socket_addrs()
+            .map_err(|error| lost(&peer, &error))?;
+        let attempt = async |remote| (remote, self.connect(node, remote).await);
+        let mut attempts = FuturesUnordered::from_iter(remotes.map(attempt));
+        let link = self.runtime.block_on(async {
+            let mut fault = lost(&peer, &std::io::Error::other("its name has no address"));
+            while let Some((remote, connected)) = attempts.next().await {
+                let error = match connected {
+                    Ok(link) => return Ok(link),
+                    Err(error) => error,
+                };
+                // The next attempt gets another source port, in case the network drops only this flow.
+                locked(&self.endpoints).remove(&any_local(remote.is_ipv4()));
+                // A refusal says more than the silence of another address.
+                if matches!(fault, Fault::Transient(_)) {
+                    fault = lost(&peer, &*error);
                 }
             }
-        }
-        Err(lost(&peer, &*error))
+            Err(fault)
+        })?;
+        drop(attempts);
+        Greeted::await_answer(link)
     }
 
     /// Why this end or `node` refuses the other's certificate. `None` also if `node` does not answer. Nothing is sent
     /// after the TLS handshake.
     pub(crate) fn tls_refusal(&self, node: &NodeId, host_port: &str) -> Option<String> {
-        let remote = host_port.to_socket_addrs().ok()?.next()?;
-        let error = self.runtime.block_on(async {
+        let handshake = async |remote| {
             let endpoint = self.endpoint(remote).ok()?;
             let connecting = endpoint.connect_with(self.config.clone(), remote, node.as_str());
-            match connecting.ok()?.await {
-                Ok(connection) => timeout(VERDICT_TIMEOUT, connection.closed()).await.ok(),
-                Err(error) => Some(error),
+            Some(connecting.ok()?.await)
+        };
+        let remotes = host_port.to_socket_addrs().ok()?;
+        let mut handshakes = FuturesUnordered::from_iter(remotes.map(handshake));
+        let error = self.runtime.block_on(async {
+            loop {
+                match handshakes.next().await? {
+                    Some(Ok(connection)) => {
+                        return timeout(VERDICT_TIMEOUT, connection.closed()).await.ok();
+                    }
+                    Some(Err(ConnectionError::TimedOut)) | None => {}
+                    Some(Err(error)) => return Some(error),
+                }
             }
         })?;
         match lost(&format!("{node} at {host_port}"), &error) {

@@ -95,7 +95,20 @@ impl AdminClient {
         path: &str,
         timeout: Duration,
     ) -> Result<HttpResponse, HttpError> {
+        self.get_from_any(host, (addr, &[]), path, timeout)
+    }
+
+    /// Like [`Self::get`], for a name with further addresses. Asks the one that accepts a connection first.
+    #[doc(hidden)]
+    pub fn get_from_any(
+        &self,
+        host: &str,
+        (first, others): (SocketAddr, &[SocketAddr]),
+        path: &str,
+        timeout: Duration,
+    ) -> Result<HttpResponse, HttpError> {
         let deadline = Instant::now() + timeout;
+        let (addr, connected) = connect_to_any(first, others, timeout);
         let failed = |source: std::io::Error| match source.kind() {
             std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut => HttpError::Timeout {
                 addr,
@@ -103,7 +116,7 @@ impl AdminClient {
             },
             _ => HttpError::Unreachable { addr, source },
         };
-        let mut stream = TcpStream::connect_timeout(&addr, timeout).map_err(failed)?;
+        let mut stream = connected.map_err(failed)?;
         stream.set_write_timeout(Some(timeout)).map_err(failed)?;
         stream.set_read_timeout(Some(timeout)).map_err(failed)?;
         let tls = self.tls.as_ref().map(|config| start_tls(config, host));
@@ -158,6 +171,33 @@ fn start_tls(config: &Arc<ClientConfig>, host: &str) -> std::io::Result<ClientCo
     ClientConnection::new(Arc::clone(config), name).map_err(std::io::Error::other)
 }
 
+/// Tries all addresses at once, so that a silent one delays no other. If none accepts, returns the last failure.
+fn connect_to_any(
+    first: SocketAddr,
+    others: &[SocketAddr],
+    timeout: Duration,
+) -> (SocketAddr, std::io::Result<TcpStream>) {
+    let connect = move |addr| (addr, TcpStream::connect_timeout(&addr, timeout));
+    if others.is_empty() {
+        return connect(first);
+    }
+    let (sender, attempts) = std::sync::mpsc::channel();
+    for addr in others.iter().copied().chain([first]) {
+        let sender = sender.clone();
+        // The send fails if another address has won.
+        std::thread::spawn(move || drop(sender.send(connect(addr))));
+    }
+    drop(sender);
+    let mut last = (first, Err(std::io::ErrorKind::NotConnected.into()));
+    for attempt in attempts {
+        last = attempt;
+        if last.1.is_ok() {
+            break;
+        }
+    }
+    last
+}
+
 fn parse(answer: &[u8]) -> Result<HttpResponse, &'static str> {
     let split = answer
         .windows(4)
@@ -189,6 +229,19 @@ fn parse(answer: &[u8]) -> Result<HttpResponse, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_is_reached_at_whichever_of_its_addresses_listens() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let open = listener.local_addr().unwrap();
+        // No socket can listen on port 0.
+        let closed = SocketAddr::new(open.ip(), 0);
+        for (first, other) in [(closed, open), (open, closed)] {
+            let (addr, connected) = connect_to_any(first, &[other], Duration::from_secs(60));
+            assert_eq!(addr, open);
+            connected.unwrap();
+        }
+    }
 
     #[test]
     fn answers_are_parsed_and_cut_ones_refused() {
