@@ -15,14 +15,19 @@ pub const DEFAULT_IO_MEMORY_BYTES: usize = 64 * 1024;
 pub(crate) const GLOMMIO_RING_DEPTH: usize = 8;
 
 const RINGS_PER_EXECUTOR: u64 = 3;
-const PAGE_BYTES: u64 = 4096;
 
 /// Bytes that `executors` cores of one process lock, as an upper bound, when the ring of their reactor has
 /// `ring_depth` entries. The second argument has no effect.
 pub fn required_bytes(executors: usize, _io_memory_bytes: usize, ring_depth: usize) -> u64 {
-    let glommio_ring = DEFAULT_IO_MEMORY_BYTES as u64 + ring_bytes(GLOMMIO_RING_DEPTH);
-    let per_executor = RINGS_PER_EXECUTOR * glommio_ring + ring_bytes(ring_depth);
+    // SAFETY: the call takes no pointers.
+    let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+    let per_executor = executor_bytes(ring_depth, u64::try_from(page_bytes).unwrap_or(4096));
     (per_executor * executors as u64).max(EXECUTOR_MINIMUM_BYTES)
+}
+
+fn executor_bytes(ring_depth: usize, page_bytes: u64) -> u64 {
+    let glommio_ring = DEFAULT_IO_MEMORY_BYTES as u64 + ring_bytes(GLOMMIO_RING_DEPTH, page_bytes);
+    RINGS_PER_EXECUTOR * glommio_ring + ring_bytes(ring_depth, page_bytes)
 }
 
 /// The soft limit on locked memory of this process; `None` when there is none (or it cannot be
@@ -38,13 +43,10 @@ pub fn limit_bytes() -> Option<u64> {
 }
 
 /// Submission entries of 64 B, an index of 4 B each, and twice as many completions of 16 B.
-fn ring_bytes(ring_depth: usize) -> u64 {
+fn ring_bytes(ring_depth: usize, page_bytes: u64) -> u64 {
+    let page_up = |bytes: u64| bytes.next_multiple_of(page_bytes);
     let entries = (ring_depth.max(1) as u64).next_power_of_two();
     page_up(entries * 64) + page_up(512 + entries * (4 + 2 * 16))
-}
-
-fn page_up(bytes: u64) -> u64 {
-    bytes.div_ceil(PAGE_BYTES) * PAGE_BYTES
 }
 
 #[cfg(test)]
@@ -53,8 +55,14 @@ mod tests {
 
     #[test]
     fn thirty_two_cores_fit_in_the_usual_8_mib_unless_their_rings_are_deep() {
-        assert!(required_bytes(32, 0, 128) <= 8 << 20);
-        assert!(required_bytes(32, 0, 4096) > 8 << 20);
+        assert!(32 * executor_bytes(128, 4096) <= 8 << 20);
+        assert!(32 * executor_bytes(4096, 4096) > 8 << 20);
+    }
+
+    #[test]
+    fn larger_pages_take_more() {
+        let kib = [4, 16, 64].map(|page_kib| executor_bytes(128, page_kib << 10) >> 10);
+        assert_eq!(kib, [232, 320, 704]);
     }
 
     #[test]

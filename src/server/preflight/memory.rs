@@ -5,6 +5,9 @@ use shard_executor::memlock::{required_bytes, EXECUTOR_MINIMUM_BYTES};
 use super::facts::{HostFacts, Resource};
 use super::{Check, PreflightInput, Remedy};
 
+/// The least that `queue-depth` accepts.
+const LEAST_QUEUE_DEPTH: usize = 32;
+
 pub(super) fn check_locked_memory(
     facts: &dyn HostFacts,
     input: &PreflightInput,
@@ -51,7 +54,18 @@ pub(super) fn check_locked_memory(
             fitting.unwrap_or(0)
         )
     };
-    check.fail(cause, remedy(&needed_bytes.to_string()))
+    let mut remedy = remedy(&needed_bytes.to_string());
+    // Below the executors' own minimum, only a higher limit helps.
+    if soft_bytes >= EXECUTOR_MINIMUM_BYTES {
+        if executors > 1 && required(1) <= soft_bytes {
+            remedy.shell += ", or fewer --cores";
+        }
+        if required_bytes(executors, input.io_memory_bytes, LEAST_QUEUE_DEPTH) <= soft_bytes {
+            remedy.shell += ", or a smaller --queue-depth";
+        }
+        remedy.container += ", or --cap-add IPC_LOCK";
+    }
+    check.fail(cause, remedy)
 }
 
 /// How to raise the limit to `bytes` (a number, or `unlimited`).
@@ -62,11 +76,10 @@ pub(super) fn remedy(bytes: &str) -> Remedy {
     let docker = number.map_or("-1".to_owned(), |n| n.to_string());
     Remedy::new(
         format!(
-            "ulimit -l {shell_kib} (KiB; the hard limit is raised in /etc/security/limits.conf), \
-             or fewer --cores or a smaller --queue-depth"
+            "ulimit -l {shell_kib} (KiB; the hard limit is raised in /etc/security/limits.conf)"
         ),
         format!("LimitMEMLOCK={unit}"),
-        format!("--ulimit memlock={docker}:{docker}, or --cap-add IPC_LOCK"),
+        format!("--ulimit memlock={docker}:{docker}"),
     )
 }
 

@@ -367,6 +367,11 @@ fn sixty_four_kib_fail_even_for_root() {
         };
         let check = only_bad(&host);
         assert!(check.current.contains("64 KiB") && check.cause.contains("512 KiB"));
+        let advice = format!("{:?}", check.remedy);
+        assert!(advice.contains("ulimit -l"), "{advice}");
+        for useless in ["--cores", "--queue-depth", "IPC_LOCK"] {
+            assert!(!advice.contains(useless), "{advice}");
+        }
     }
     let root = Host {
         locked_bytes: Some(512 << 10),
