@@ -34,7 +34,10 @@ pub(super) fn run(
         return Ok(Exit::Done);
     }
     // A start by hand, as root, must leave no files that the service cannot open. The broker's threads inherit this.
-    let _owner = ActingAs::owner_of_data(&loaded.config.data_dirs())?;
+    // A root without capabilities, as in a hardened container, cannot switch, and may well be the service itself.
+    let _owner = ActingAs::owner_of_data(&loaded.config.data_dirs()).inspect_err(|error| {
+        tracing::warn!("new files will belong to root: {}", error.message);
+    });
     let summary = lifecycle::serve(loaded).map_err(command_error)?;
     tracing::info!(served_s = summary.served_for.as_secs(), "stopped in order");
     Ok(Exit::Done)

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -100,4 +101,27 @@ async fn commands_of_root_keep_the_owner() {
     assert!(give_away(&edited));
     command("catalog pin ../edited.toml --from ../catalog.toml", "wrote");
     assert_eq!(foreign(&edited), Vec::<PathBuf>::new());
+}
+
+#[test]
+fn root_serves_on_a_volume_of_another_user_with_or_without_capabilities() {
+    let brokers = Brokers::prepare_with(1, |_| {});
+    let data = brokers.cluster.node(0).data_dir();
+    if !give_away(data) {
+        return eprintln!("SKIPPED: needs root");
+    }
+    fs::set_permissions(data, fs::Permissions::from_mode(0o777)).unwrap();
+    let mut confined = serve(&brokers);
+    // SAFETY: the closure only makes system calls that take no pointers.
+    unsafe {
+        confined.pre_exec(|| {
+            const CAP_SETUID: libc::c_ulong = 7;
+            libc::prctl(libc::PR_CAPBSET_DROP, CAP_SETUID, 0, 0, 0);
+            Ok(())
+        });
+    }
+    Running::ready(&brokers, &mut confined).stop_in_order();
+    // The logs are root's now, and stay so.
+    Running::ready(&brokers, &mut serve(&brokers)).stop_in_order();
+    assert_eq!(data.join("meta").metadata().unwrap().uid(), 0);
 }
