@@ -52,7 +52,7 @@ impl Http {
             .map_err(|error| error.to_string())?;
         Ok(Self {
             tls: tls.with_root_certificates(roots).with_no_client_auth(),
-            proxies: Matcher::from_env(),
+            proxies: proxies(|name| std::env::var(name).ok()),
             deadline: Instant::now() + FETCH_TIMEOUT,
         })
     }
@@ -122,20 +122,43 @@ impl Http {
     }
 }
 
+/// The first of these variables that is not empty. `Matcher::from_env` would let an empty one hide the next.
+fn first_set(
+    names: &[&'static str],
+    variable: impl Fn(&str) -> Option<String>,
+) -> Option<(&'static str, String)> {
+    let mut set = names
+        .iter()
+        .filter_map(|name| Some((*name, variable(name)?)));
+    set.find(|(_, value)| !value.is_empty())
+}
+
+fn https_proxy(variable: impl Fn(&str) -> Option<String>) -> Option<(&'static str, String)> {
+    first_set(
+        &["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"],
+        variable,
+    )
+}
+
+fn exempt_hosts(variable: impl Fn(&str) -> Option<String>) -> String {
+    first_set(&["NO_PROXY", "no_proxy"], variable).map_or(String::new(), |(_, hosts)| hosts)
+}
+
+fn proxies(variable: impl Fn(&str) -> Option<String>) -> Matcher {
+    let proxy = https_proxy(&variable).map_or(String::new(), |(_, proxy)| proxy);
+    Matcher::builder()
+        .https(proxy)
+        .no(exempt_hosts(&variable))
+        .build()
+}
+
 /// The variable that names the proxy for `url`, if it cannot be parsed. `Matcher` would ignore it, and connect directly.
 fn unreadable_proxy(
     url: &KeyUrl,
     variable: impl Fn(&str) -> Option<String>,
 ) -> Option<&'static str> {
-    let first_set = |names: [&'static str; 2]| {
-        let found = names
-            .into_iter()
-            .find_map(|name| Some((name, variable(name)?)));
-        found.filter(|(_, value)| !value.is_empty())
-    };
-    let (name, proxy) = first_set(["HTTPS_PROXY", "https_proxy"])
-        .or_else(|| first_set(["ALL_PROXY", "all_proxy"]))?;
-    let exempt = first_set(["NO_PROXY", "no_proxy"]).map_or(String::new(), |(_, hosts)| hosts);
+    let (name, proxy) = https_proxy(&variable)?;
+    let exempt = exempt_hosts(&variable);
     let intercepts = |proxy: &str| {
         let matcher = Matcher::builder().all(proxy).no(exempt.as_str()).build();
         matcher.intercept(&url.uri).is_some()
@@ -258,5 +281,17 @@ mod tests {
         for usable in ["", "proxy:3128", "http://user:p%40ss@proxy:3128"] {
             assert_eq!(check(remote, &[("HTTPS_PROXY", usable)]), None, "{usable}");
         }
+    }
+
+    #[test]
+    fn an_empty_variable_hides_no_other() {
+        let variable = |name: &str| match name {
+            "HTTPS_PROXY" => Some(String::new()),
+            "https_proxy" => Some("http://proxy:3128".to_owned()),
+            _ => None,
+        };
+        let url = Uri::from_static("https://keys.example/jwks");
+        let proxy = proxies(variable).intercept(&url).unwrap();
+        assert_eq!(proxy.uri().host(), Some("proxy"));
     }
 }
