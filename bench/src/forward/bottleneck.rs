@@ -103,6 +103,9 @@ pub(crate) struct Bottleneck {
     #[serde(flatten)]
     pub generator: GeneratorLoad,
     pub cores: Vec<CoreLoad>,
+    /// The CPUs' time that a cgroup grants this tool and the brokers that it starts, if that is less than they could use.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_quota: Option<f64>,
 }
 
 /// The highest share among `cores`; 0 without any.
@@ -159,6 +162,7 @@ impl Bottleneck {
             rate_served,
             generator,
             cores,
+            cpu_quota: None,
         }
     }
 
@@ -247,7 +251,13 @@ impl fmt::Display for Bottleneck {
         if !self.cores.is_empty() {
             write!(f, ", {}", self.busiest(|core| core.busy))?;
         }
-        if highest(&self.cores, |core| core.cpu_wait) >= NOTABLE_CPU_WAIT {
+        if let Some(cpus) = self.cpu_quota {
+            write!(
+                f,
+                "\nCPU quota     this tool's cgroup is paused whenever it has used {cpus} CPUs, which may be the real \
+                 limit; raise or remove the quota"
+            )?;
+        } else if highest(&self.cores, |core| core.cpu_wait) >= NOTABLE_CPU_WAIT {
             write!(
                 f,
                 "\nshared CPUs   {} waited for its CPU, so the latency is partly this host's; give each core a CPU of \
@@ -292,6 +302,20 @@ mod tests {
             busy,
             congested: 0.0,
         }
+    }
+
+    #[test]
+    fn a_cpu_quota_is_named_in_place_of_the_advice_to_add_cpus() {
+        let mut cores = cores(0.05, 4);
+        cores[1].cpu_wait = 0.9;
+        let mut bottleneck = Bottleneck::new(&result(None), generator(0.1), cores);
+        assert!(bottleneck.to_string().contains("its own"));
+        bottleneck.cpu_quota = Some(0.1);
+        let text = bottleneck.to_string();
+        assert!(
+            text.contains("0.1 CPUs") && !text.contains("its own"),
+            "{text}"
+        );
     }
 
     /// Core 0 has the busy disk, and core 1 the busy CPU.

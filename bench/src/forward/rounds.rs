@@ -355,7 +355,11 @@ impl<'a> Rounds<'a> {
             generator.congested = 0.0;
             cores.iter_mut().for_each(|core| core.congested = 0.0);
         }
-        Bottleneck::new(result, generator, cores)
+        let mut bottleneck = Bottleneck::new(result, generator, cores);
+        let cpus = crate::cpu::usable_cpus().len() as f64;
+        bottleneck.cpu_quota =
+            felix_uring_server::preflight::cpu_quota().filter(|quota| *quota < cpus);
+        bottleneck
     }
 
     /// Says which brokers' usage is incomplete.

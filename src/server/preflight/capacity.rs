@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use storage_uring::datadir::Layout;
 use storage_uring::segment_pool::free_bytes;
 
-use super::cgroup::lowest_limit;
+use super::cgroup::{lowest_cpu_quota, lowest_limit};
 use super::{Check, Remedy};
 
 // `docs/tuning.md` gives the same figures.
@@ -114,6 +114,28 @@ pub(super) fn check_threads(root: &Path, demand: &Demand) -> Check {
         format!("--pids-limit {needed}"),
     );
     let cause = "the cgroup may not allow enough threads for this many cores";
+    check.warn(cause, remedy)
+}
+
+pub(super) fn check_cpu_quota(root: &Path, demand: &Demand) -> Check {
+    // The other threads need time too, and a group that has used up its quota is paused as a whole.
+    let advised_cpus = demand.cores + 1;
+    let needed = format!("none, or more than {} CPUs", demand.cores);
+    let Some(quota) = lowest_cpu_quota(root) else {
+        return Check::ok("cpu-quota", "no cgroup limit", needed);
+    };
+    let cpus = quota.value as f64 / 1000.0;
+    let current = format!("{cpus} CPUs in {}", quota.file.display());
+    let check = Check::ok("cpu-quota", current, needed);
+    if quota.value > demand.cores * 1000 {
+        return check;
+    }
+    let remedy = Remedy::new(
+        format!("raise or remove the quota in {}", quota.file.display()),
+        format!("no CPUQuota=, or CPUQuota={advised_cpus}00%"),
+        format!("--cpuset-cpus in place of --cpus, or --cpus {advised_cpus}"),
+    );
+    let cause = format!("the cgroup's CPU quota is {cpus} CPUs; under load the kernel pauses the whole broker for the rest of each period");
     check.warn(cause, remedy)
 }
 

@@ -19,19 +19,49 @@ pub(super) struct CgroupLimit {
 
 /// The lowest limit in any of `files`, in the process's group or a visible ancestor. `root` is `/` outside of tests.
 pub(super) fn lowest_limit(root: &Path, controller: &str, files: &[&str]) -> Option<CgroupLimit> {
-    let read = |name| fs::read_to_string(root.join("proc/self").join(name)).ok();
-    let (groups, mounts) = (read("cgroup")?, read("mountinfo")?);
-    let dirs = mounts
-        .lines()
-        .filter_map(|line| group_dirs(&MountInfo::from_line(line).ok()?, &groups, controller))
-        .flatten();
+    let dirs = own_groups(root, controller)?.into_iter();
     dirs.flat_map(|dir| files.iter().map(move |name| dir.join(name)))
         .filter_map(|file| {
-            let text = fs::read_to_string(root.join(file.strip_prefix("/").ok()?)).ok()?;
-            let value = text.trim().parse().ok()?;
+            let value = read_below(root, &file)?.trim().parse().ok()?;
             (value < UNLIMITED_FROM).then_some(CgroupLimit { value, file })
         })
         .min()
+}
+
+/// The lowest CPU quota of the process's group and its visible ancestors, in thousandths of a CPU.
+pub(super) fn lowest_cpu_quota(root: &Path) -> Option<CgroupLimit> {
+    // Version 2 has quota and period in one file, and version 1 in two. No quota is written as `max` or `-1`.
+    let quota_in = |dir: &Path, names: &[&str]| {
+        let texts = names.iter().map(|name| read_below(root, &dir.join(name)));
+        let text = texts.collect::<Option<Vec<_>>>()?.join(" ");
+        let mut numbers = text.split_whitespace().map(|word| word.parse::<u64>().ok());
+        let quota_us = numbers.next()??;
+        let period_us = numbers.next()??;
+        Some(CgroupLimit {
+            value: quota_us.saturating_mul(1000).checked_div(period_us)?,
+            file: dir.join(names[0]),
+        })
+    };
+    let dirs = own_groups(root, "cpu")?;
+    let quotas = dirs.iter().filter_map(|dir| {
+        quota_in(dir, &["cpu.max"])
+            .or_else(|| quota_in(dir, &["cpu.cfs_quota_us", "cpu.cfs_period_us"]))
+    });
+    quotas.min()
+}
+
+fn read_below(root: &Path, file: &Path) -> Option<String> {
+    fs::read_to_string(root.join(file.strip_prefix("/").ok()?)).ok()
+}
+
+/// The directories of the process's group and its visible ancestors.
+fn own_groups(root: &Path, controller: &str) -> Option<Vec<PathBuf>> {
+    let groups = read_below(root, Path::new("/proc/self/cgroup"))?;
+    let mounts = read_below(root, Path::new("/proc/self/mountinfo"))?;
+    let dirs = mounts
+        .lines()
+        .filter_map(|line| group_dirs(&MountInfo::from_line(line).ok()?, &groups, controller));
+    Some(dirs.flatten().collect())
 }
 
 /// The directories of the process's group and its ancestors, if this mount is a hierarchy with the controller.
@@ -59,7 +89,7 @@ fn group_dirs(mount: &MountInfo, groups: &str, controller: &str) -> Option<Vec<P
 mod tests {
     use super::*;
 
-    fn lowest(groups: &str, mount: &str, limits: &[(&str, &str)]) -> Option<(u64, String)> {
+    fn host(groups: &str, mount: &str, limits: &[(&str, &str)]) -> tempfile::TempDir {
         let root = tempfile::tempdir().expect("directory");
         let proc = [("proc/self/cgroup", groups), ("proc/self/mountinfo", mount)];
         for (path, text) in proc.iter().chain(limits) {
@@ -67,6 +97,31 @@ mod tests {
             fs::create_dir_all(path.parent().expect("parent")).expect("directories");
             fs::write(path, format!("{text}\n")).expect("file");
         }
+        root
+    }
+
+    #[test]
+    fn a_cpu_quota_is_found_in_either_version() {
+        let quota = |root: tempfile::TempDir| Some(lowest_cpu_quota(root.path())?.value);
+        let mount = "30 22 0:26 / /cg rw - cgroup2 cgroup2 rw";
+        let limits = [
+            ("cg/a/b/cpu.max", "max 100000"),
+            ("cg/a/cpu.max", "25000 50000"),
+        ];
+        assert_eq!(quota(host("0::/a/b", mount, &limits)), Some(500));
+        assert_eq!(quota(host("0::/a/b", mount, &limits[..1])), None);
+        let mount = "40 36 0:36 / /cg rw - cgroup cgroup rw,cpu,cpuacct";
+        for (quota_us, expected) in [("-1", None), ("150000", Some(1500))] {
+            let limits = [
+                ("cg/a/cpu.cfs_quota_us", quota_us),
+                ("cg/a/cpu.cfs_period_us", "100000"),
+            ];
+            assert_eq!(quota(host("3:cpu,cpuacct:/a", mount, &limits)), expected);
+        }
+    }
+
+    fn lowest(groups: &str, mount: &str, limits: &[(&str, &str)]) -> Option<(u64, String)> {
+        let root = host(groups, mount, limits);
         let limit = lowest_limit(
             root.path(),
             "memory",

@@ -237,7 +237,14 @@ pub(crate) fn run_for(input: &PreflightInput, demand: &Demand) -> PreflightRepor
     checks.extend(capacity::check_free_space(demand));
     checks.push(capacity::check_memory(Path::new("/"), demand));
     checks.push(capacity::check_threads(Path::new("/"), demand));
+    checks.push(capacity::check_cpu_quota(Path::new("/"), demand));
     PreflightReport::of(checks)
+}
+
+/// How many CPUs' time a cgroup grants this process; `None` without a quota.
+#[doc(hidden)]
+pub fn cpu_quota() -> Option<f64> {
+    cgroup::lowest_cpu_quota(Path::new("/")).map(|quota| quota.value as f64 / 1000.0)
 }
 
 /// Looks at a given host. Costs a few system calls and one 4 KiB write in the data directory.
