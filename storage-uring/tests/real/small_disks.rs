@@ -334,6 +334,36 @@ fn the_directory_of_a_former_core_is_swept_once_there_is_space_again() {
 }
 
 #[test]
+fn indexes_are_written_once_there_is_space_again() {
+    let Some(disk) = LoopFs::make(Kind::Ext4, 32 << 20, 512) else {
+        return;
+    };
+    let settings = StorageConfig {
+        reserve_bytes: 0,
+        ..small_settings(&disk.at.join("data"))
+    };
+    // Room for segments, but less than an index has to leave.
+    let filler = disk.fill(3 << 20);
+    on_core(settings.clone(), async |storage| {
+        let log = storage.open_log(&name(0)).expect("opens");
+        assert!(appended(&storage, log, 0).await);
+        storage.close().await.expect("closes");
+    });
+    on_core(settings, async move |storage| {
+        until("a scrub", || storage.scrub_status().bytes > 0).await;
+        // Lets the scrub find that its index does not fit.
+        shard_executor::rt::sleep(Duration::from_secs(1)).await;
+        assert_eq!(storage.scrub_status().unindexed_segments, 1);
+        std::fs::remove_file(filler).expect("removes");
+        until("an index", || {
+            storage.scrub_status().unindexed_segments == 0
+        })
+        .await;
+        storage.close().await.expect("closes");
+    });
+}
+
+#[test]
 fn writes_resume_when_another_file_frees_space() {
     let Some(disk) = LoopFs::make(Kind::Ext4, 64 << 20, 512) else {
         return;
