@@ -264,7 +264,8 @@ impl Model {
                 }
                 continue;
             }
-            let shift = if flag.is_empty() { 0 } else { super::NEXT_USE };
+            let to_next_use = super::NEXT_USE - content.first_offset % super::NEXT_USE;
+            let shift = if flag.is_empty() { 0 } else { to_next_use };
             let start = bounds(&self.brokers, short(&copy)).await.start - shift;
             assert!(
                 (content.first_offset..=content.trimmed_below).contains(&start),
