@@ -233,7 +233,8 @@ pub(crate) fn run_for(input: &PreflightInput, demand: &Demand) -> PreflightRepor
             .skip(1)
             .map(|dir| data_dir::check_data_dir(&SystemFacts, dir)),
     );
-    checks.extend(dirs.map(|dir| owner::check_owner(dir)));
+    checks.extend(dirs.clone().map(|dir| owner::check_owner(dir)));
+    checks.extend(dirs.filter_map(|dir| tuning::note_kernel_workers(&SystemFacts, dir)));
     checks.extend(capacity::check_free_space(demand));
     checks.push(capacity::check_memory(Path::new("/"), demand));
     checks.push(capacity::check_threads(Path::new("/"), demand));

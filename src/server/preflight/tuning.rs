@@ -1,9 +1,11 @@
 //! Settings that cost throughput or latency when left alone. Warnings only.
 
+use std::path::Path;
+
 use shard_executor::topology::Placement;
 
 use super::facts::HostFacts;
-use super::{Check, PreflightInput, Remedy};
+use super::{Check, KernelVersion, PreflightInput, Remedy};
 
 pub(super) fn check_udp_buffers(facts: &dyn HostFacts, input: &PreflightInput) -> Check {
     let wanted = input.udp_buffer_bytes;
@@ -80,5 +82,52 @@ pub(super) fn check_huge_pages(facts: &dyn HostFacts) -> Check {
             ),
         ),
         Some(mode) => Check::ok("huge-pages", mode, needed),
+    }
+}
+
+/// A note for hosts on which a kernel worker writes most commits. It is no warning, because the cost on real drives is
+/// not known.
+pub(super) fn note_kernel_workers(facts: &dyn HostFacts, dir: &Path) -> Option<Check> {
+    let kernel = KernelVersion::parse(&facts.kernel_release())?;
+    let place = facts.probe_directory(dir).ok()?;
+    let advice = kernel_worker_advice(kernel, &place.file_system)?;
+    let current = format!("{}: {advice}", dir.display());
+    let needed = "nothing; see \"Kernel workers\" in tuning.md";
+    Some(Check::ok("kernel-workers", current, needed))
+}
+
+/// Follows the table in `docs/tuning.md`.
+fn kernel_worker_advice(kernel: KernelVersion, file_system: &str) -> Option<&'static str> {
+    match ((kernel.major, kernel.minor), file_system) {
+        ((..=5, _), "ext4" | "xfs") => Some(
+            "a kernel worker may write every commit to an NVMe drive with multipath; \
+             booting with nvme_core.multipath=N avoids that",
+        ),
+        ((6, _) | (7, ..=2), "xfs") => Some(
+            "on xfs a kernel worker writes many commits, and may interrupt the data core; \
+             ext4 avoids that on Linux 6.1 and 6.12",
+        ),
+        (_, "xfs") => Some(
+            "on xfs a kernel worker writes many commits on the data core's CPU, \
+             unless it is mounted with lazytime",
+        ),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kernel_workers_get_the_remedy_that_helps_on_that_kernel() {
+        let advice = |release, file_system| {
+            kernel_worker_advice(KernelVersion::parse(release).unwrap(), file_system)
+        };
+        assert!(advice("5.10.0", "ext4").unwrap().contains("multipath=N"));
+        let on_6 = advice("6.12.0", "xfs").unwrap();
+        assert!(on_6.contains("ext4 avoids") && !on_6.contains("lazytime"));
+        assert!(advice("7.3.0", "xfs").unwrap().contains("lazytime"));
+        assert_eq!(advice("6.12.0", "ext4"), None);
     }
 }
