@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::context::{Control, CoreMessage, Ticket, Timer};
+use super::context::{of_public, Control, CoreMessage, Ticket, Timer};
 use super::links::Fetcher;
 use crate::event_loop::host::{Host, Mesh, Network, Storage};
 use crate::event_loop::internal_fault::internal_fault;
@@ -213,7 +213,7 @@ impl<H: Host> EventLoop<H> {
             CoreMessage::Request { id, request } => {
                 self.serve(Ticket::new(from as u16, id), *request);
             }
-            CoreMessage::Reply { id, reply } => self.deliver(id, reply),
+            CoreMessage::Reply { id, reply } => self.deliver(id, of_public(reply)),
             #[allow(deprecated)]
             CoreMessage::Append(_)
             | CoreMessage::AppendDone { .. }

@@ -189,7 +189,7 @@ impl Caches {
                     };
                     self.answer(cx, done, CacheReply::Watch(opened));
                 }
-                Err(failure) => cx.reply(ticket, Err(failure)),
+                Err(failure) => cx.reply(ticket, Err(failure.into())),
             }
         }
     }

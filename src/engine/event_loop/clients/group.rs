@@ -11,6 +11,7 @@ use felix_uring_protocol::catalog::RouteTable;
 use felix_uring_protocol::limits::{
     MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES, USUAL_ANSWER_BYTES,
 };
+use felix_uring_protocol::machines::cache::CacheFailure;
 use felix_uring_protocol::machines::client_code::invalid;
 use felix_uring_protocol::machines::client_session::Requested;
 use felix_uring_protocol::machines::group::{
@@ -331,7 +332,7 @@ impl Clients {
             state.poll.take_if(|poll| *poll == id);
         }
         match result {
-            Err(GroupRefusal::Log(Failure::NeedsRoom(bytes))) => {
+            Err(GroupRefusal::Log(CacheFailure::NeedsRoom(bytes))) => {
                 self.park(cx, Parked::Group(request), bytes as usize)
             }
             // Another member took the records that this one had made room for.

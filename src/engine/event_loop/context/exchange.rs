@@ -122,8 +122,11 @@ impl<H: Host> Context<H> {
             self.end_entry(id, entry, reply);
         } else if core == self.index {
             self.exchange.replies.push_back((id, reply));
-        } else if let Err(message) = self.try_send(core, CoreMessage::Reply { id, reply }) {
-            self.defer(core, message);
+        } else {
+            let reply = super::message::to_public(reply);
+            if let Err(message) = self.try_send(core, CoreMessage::Reply { id, reply }) {
+                self.defer(core, message);
+            }
         }
     }
 

@@ -25,6 +25,7 @@ use felix_uring_protocol::wire::internal::{
 use storage_uring::ReadBatch;
 
 use super::event_run::EventRun;
+use super::failure::Failure;
 use super::former;
 use super::runs::{Run, RunReply};
 use crate::transport::{EndpointId, StrayDatagram};
@@ -39,7 +40,7 @@ pub enum CoreMessage {
     /// Work on a shard of the receiving core, under the sender's request id.
     Request { id: u64, request: Box<Request> },
     /// The reply to the receiving core's request.
-    Reply { id: u64, reply: Reply },
+    Reply { id: u64, reply: PublicReply },
     #[deprecated(since = "0.2.0", note = "cores send `Request`")]
     Append(Box<former::LaneAppend>),
     #[deprecated(since = "0.2.0", note = "cores send `Reply`")]
@@ -361,8 +362,19 @@ pub enum ReadRequest {
 
 pub(crate) type Reply = Result<Response, Failure>;
 
-/// Why work of any kind was not done, or why its outcome is unknown. `to_client` and `to_peer` translate it.
-pub(crate) type Failure = CacheFailure;
+/// A [`Reply`] between cores. Its type is public, so the engine's failure travels as [`Response::Failed`].
+type PublicReply = Result<Response, CacheFailure>;
+
+pub(crate) fn to_public(reply: Reply) -> PublicReply {
+    Ok(reply.unwrap_or_else(Response::Failed))
+}
+
+pub(crate) fn of_public(reply: PublicReply) -> Reply {
+    match reply? {
+        Response::Failed(failure) => Err(failure),
+        response => Ok(response),
+    }
+}
 
 pub enum Response {
     Appended(Appended),
@@ -379,6 +391,8 @@ pub enum Response {
     Inspected(Inspection),
     Backup(BackupAnswer),
     Fetched(Box<FetchAnswer>),
+    /// Only between cores: see [`to_public`].
+    Failed(Failure),
 }
 
 #[derive(Debug)]

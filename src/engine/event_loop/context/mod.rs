@@ -8,6 +8,7 @@ mod answers;
 mod disk_reads;
 mod event_run;
 mod exchange;
+mod failure;
 mod floors;
 mod former;
 mod held;
@@ -41,11 +42,12 @@ use crate::transport::{ConnId, StreamId};
 pub(super) use answers::Room;
 pub(super) use event_run::{EventFields, EventRun, EventRuns};
 pub(super) use exchange::Ticket;
-pub use message::{Control, CoreMessage};
+pub(super) use failure::Failure;
 pub(super) use message::{
-    Failure, GroupWork, Inspection, Listing, Read, ReadRequest, Reply, Request, Response,
+    of_public, GroupWork, Inspection, Listing, Read, ReadRequest, Reply, Request, Response,
     SharedBatches, StreamOp, StreamReply, TrimOp, TrimReply, WatchRead, Work,
 };
+pub use message::{Control, CoreMessage};
 pub(super) use meters::{Admission, Meter, Throttled};
 pub use retention::shard_of;
 pub(super) use retention::{follower_bound, key_of_stream};

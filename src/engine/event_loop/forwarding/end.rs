@@ -1,5 +1,6 @@
 //! How a forward ends, and what its client is told of a failure.
 
+use felix_uring_protocol::machines::cache::CacheFailure;
 use felix_uring_protocol::machines::client_code::{draining, of_indeterminate, of_refused};
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::forward::ForwardOp;
@@ -67,9 +68,9 @@ pub(super) fn of_outcome(outcome: Outcome<PeerReply>) -> ForwardEnd {
 /// The failure behind a peer's error, for the two that the protocol has no code for.
 pub(super) fn declined_by(op: ForwardOp, error: &PeerError) -> Option<Failure> {
     match (error.code, op) {
-        (PeerCode::Overload, _) => Failure::of_room_detail(&error.detail),
+        (PeerCode::Overload, _) => CacheFailure::of_room_detail(&error.detail).map(Failure::from),
         // The delta was well formed, so only its sum can be wrong.
-        (PeerCode::Malformed, ForwardOp::CounterAdd) => Some(Failure::Overflow),
+        (PeerCode::Malformed, ForwardOp::CounterAdd) => Some(Failure::OVERFLOW),
         _ => None,
     }
 }

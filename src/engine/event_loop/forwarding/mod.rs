@@ -314,7 +314,7 @@ impl Forwards {
             Err(Failure::LeadershipLost) => SendResult::Unknown(UnknownCause::Disconnect),
             // The route is looked up again.
             Err(Failure::Moved) => SendResult::Error(PeerError::bare(PeerCode::StaleRoute)),
-            Err(failure @ (Failure::NeedsRoom(_) | Failure::Overflow)) => {
+            Err(failure @ (Failure::NeedsRoom(_) | Failure::OVERFLOW)) => {
                 return self.give_up(cx, id, ForwardFailure::Declined(failure))
             }
             Err(failure) => {

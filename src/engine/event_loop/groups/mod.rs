@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::ids::{Generation, ShardId};
 use felix_uring_protocol::limits::{Limit, MAX_GROUP_HELD_PER_CORE};
-use felix_uring_protocol::machines::cache::CacheLog;
+use felix_uring_protocol::machines::cache::{CacheFailure, CacheLog};
 use felix_uring_protocol::machines::group::entry::{restore, KnownEnds};
 use felix_uring_protocol::machines::group::progress::Progress;
 use felix_uring_protocol::machines::group::{Group, GroupAction, GroupRefusal};
@@ -245,7 +245,7 @@ impl Groups {
         for key in &keys {
             let wall_ms = wall_ms(cx);
             self.drive(cx, key, |group, now| {
-                group.refuse_polls(GroupRefusal::Log(Failure::Moved));
+                group.refuse_polls(GroupRefusal::Log(CacheFailure::Moved));
                 group.save_claims(now, wall_ms);
             });
         }
@@ -291,7 +291,7 @@ impl Groups {
         if running.writes_in_flight > 0 {
             self.ending.insert(key.clone(), running.writes_in_flight);
         }
-        running.machine.end(GroupRefusal::Log(Failure::Moved));
+        running.machine.end(GroupRefusal::Log(CacheFailure::Moved));
         while let Some(action) = running.machine.poll_action() {
             if let GroupAction::Answer { ticket, result } = action {
                 self.answer(cx, ticket, result);

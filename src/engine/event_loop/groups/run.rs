@@ -159,6 +159,7 @@ impl Groups {
             return;
         };
         running.writes_in_flight -= 1;
+        let result = result.map_err(Into::into);
         self.drive(cx, key, |group, now| match write {
             GroupWrite::Cursor => group.on_cursor_written(now, result),
             GroupWrite::Entry { offset, .. } => group.on_entry_written(now, offset, result),

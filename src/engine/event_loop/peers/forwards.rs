@@ -9,7 +9,7 @@ use std::time::Instant;
 use felix_uring_protocol::auth::{Action, Grant, Refused, Resource, Verifier};
 use felix_uring_protocol::catalog::ShardRoute;
 use felix_uring_protocol::ids::{CorrelationId, Generation, ShardKind};
-use felix_uring_protocol::machines::cache::CacheRequest;
+use felix_uring_protocol::machines::cache::{CacheFailure, CacheRequest};
 use felix_uring_protocol::machines::convert::forward_op_of;
 use felix_uring_protocol::machines::outcome::{PeerCode, Target};
 use felix_uring_protocol::machines::ownership::{
@@ -174,7 +174,7 @@ impl<H: Host> PeerStream<'_, H> {
         &mut self,
         leader: &Leader,
         id: RequestId,
-        request: Result<CacheRequest, Failure>,
+        request: Result<CacheRequest, CacheFailure>,
         op: CacheOp,
     ) {
         let routes = Arc::clone(&self.cx.routes);
@@ -190,7 +190,7 @@ impl<H: Host> PeerStream<'_, H> {
         let judged = self.judge(leader, route, op.shard.generation, &mut presented, allows);
         // Of a get or a delete, `ttl_ms` is the room that the sender has reserved for the answer, if any.
         let room = usize::try_from(op.ttl_ms).ok().filter(|bytes| *bytes > 0);
-        let work = |_| request.map(|request| Work::Cache(request, room.unwrap_or(usize::MAX)));
+        let work = |_| Ok(Work::Cache(request?, room.unwrap_or(usize::MAX)));
         self.submit_forward(id, judged, &presented, work);
     }
 

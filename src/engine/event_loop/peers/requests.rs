@@ -8,7 +8,7 @@ use std::sync::Arc;
 use felix_uring_protocol::catalog::{RouteTable, ShardRoute, StreamRoute};
 use felix_uring_protocol::ids::{CorrelationId, Offset, ShardKind};
 use felix_uring_protocol::limits::Limit;
-use felix_uring_protocol::machines::cache::{CacheReply, CacheRequest};
+use felix_uring_protocol::machines::cache::{CacheFailure, CacheReply, CacheRequest};
 use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::machines::ownership::names_are_complete;
 use felix_uring_protocol::machines::replication::frames::RequestFrame;
@@ -324,10 +324,11 @@ impl<H: Host> PeerStream<'_, H> {
                 | Response::Group(_)
                 | Response::Groups(..)
                 | Response::Stream(_)
-                | Response::Inspected(_),
+                | Response::Inspected(_)
+                | Response::Failed(_),
             ) => self.close_for_fault("a peer's request got a reply of another kind"),
             Err(Failure::NeedsRoom(bytes)) => {
-                let detail = Failure::room_detail(bytes);
+                let detail = CacheFailure::room_detail(bytes);
                 self.answer(&refusal(
                     kind,
                     correlation,
