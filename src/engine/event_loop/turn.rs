@@ -40,12 +40,33 @@ impl<H: Host> EventLoop<H> {
         self.cx.tick_leases();
         self.cx.renew_slices();
         self.cx.metrics.loop_turns.inc();
+        let is_housekeeping = self.cx.now >= self.report_at;
+
+        let mut is_busy = self.read_network();
+        is_busy |= self.read_other_threads();
+        self.complete_io_and_timers(is_housekeeping);
+        is_busy |= self.run_queues();
+        is_busy |= self.commit_and_send();
+
+        if is_housekeeping && H::PUBLISHES_STATUS {
+            self.report();
+        }
+        let took = (self.cx.host.now() - self.cx.now).as_micros() as u64;
+        if took > self.cx.metrics.longest_turn_us.get() {
+            self.cx.metrics.longest_turn_us.set(took);
+        }
+        is_busy || self.has_ready_work()
+    }
+
+    /// Step 1. What has waited for its tenant's slice goes first, so that new requests do not overtake it. Access is checked
+    /// before any stream is read, so that a revoked client gets no further request in.
+    fn read_network(&mut self) -> bool {
         self.run_deferred();
         if self.clients.has_access_work(&self.cx) {
             self.clients.check_access(&mut self.cx);
             self.dispatch();
         }
-        let mut is_busy = self.cx.pump.poll_io(self.cx.now);
+        let has_more = self.cx.pump.poll_io(self.cx.now);
         while let Some(event) = self.cx.pump.next_event() {
             self.on_pump_event(event);
             self.dispatch();
@@ -54,11 +75,22 @@ impl<H: Host> EventLoop<H> {
             self.on_readable(conn, stream);
             self.dispatch();
         }
-        is_busy |= self.take_messages();
+        has_more
+    }
+
+    /// Step 2. It comes before the completions, so that no write is acknowledged under a catalog that has been replaced
+    /// already.
+    fn read_other_threads(&mut self) -> bool {
+        let has_more = self.take_messages();
         while let Some(control) = self.cx.host.poll_control() {
             self.on_control(control);
             self.dispatch();
         }
+        has_more
+    }
+
+    /// Step 3. Timers and slow deadlines come after all other input, so that nothing times out whose answer has arrived.
+    fn complete_io_and_timers(&mut self, is_housekeeping: bool) {
         self.take_completions();
         // Writes that have waited for these completions join this turn's commit.
         self.serve_deferred();
@@ -67,21 +99,22 @@ impl<H: Host> EventLoop<H> {
             self.on_timer(timer);
             self.dispatch();
         }
-        let is_housekeeping = self.cx.now >= self.report_at;
         if is_housekeeping || self.reused.has_news {
             self.retry_catalog();
         }
         if is_housekeeping {
             self.housekeep();
         }
+    }
+
+    /// Step 4. Each queue runs once, after all input, so that what the turn has added to it leaves together.
+    fn run_queues(&mut self) -> bool {
         self.clients.subscriptions_mut().run(&mut self.cx);
         self.caches.run_chores(&mut self.leader.with(&mut self.cx));
         self.backups
             .send_blocks(&mut self.leader.with(&mut self.cx));
         self.replicate();
-        if self.leader.has_held_batches() {
-            is_busy |= self.send_catch_up();
-        }
+        let has_more = self.leader.has_held_batches() && self.send_catch_up();
         while let Some((node, token, request)) = self.leader.poll_load_request() {
             self.links
                 .fetch(&mut self.cx, &node, Fetcher::HandOver(token), request);
@@ -94,14 +127,38 @@ impl<H: Host> EventLoop<H> {
         if self.leader.end_linger_of_trimmed(&mut self.cx) {
             self.replicate();
         }
+        // The links run after everything that queues frames for them.
         self.forwards
             .run(&mut self.cx, &mut self.links, &mut self.leader);
         self.forwards
             .start_ready(&mut self.cx, &mut self.links, &mut self.leader);
         self.logs.append_piece(&mut self.leader.with(&mut self.cx));
-        // This late, so that all entries of a run that have ended in this turn share a reply.
+        has_more
+    }
+
+    /// Step 5. It comes last, so that the turn's appends share a commit, its answers share packets, and another core is
+    /// woken once.
+    fn commit_and_send(&mut self) -> bool {
         self.cx.reply_to_runs();
         self.dispatch();
+        // Hand-overs and stops wait for queues to be empty, so they are judged when the turn adds nothing more.
+        self.advance_hand_overs();
+        if self.cx.stop.has_begun() {
+            self.review_stop();
+        }
+        let mut has_more = self.logs.is_piece_due(&self.cx);
+        self.logs.end_turn();
+        self.cx.storage.kick();
+        self.cx.send_backlog();
+        has_more |= self.cx.pump.flush(self.cx.now);
+        // Sending has made room for streams that were paused.
+        self.peers.resume(&mut self.cx);
+        has_more |= self.resume_clients();
+        self.cx.port.flush_wakes();
+        has_more | self.caches.free_discarded()
+    }
+
+    fn advance_hand_overs(&mut self) {
         if self
             .groups
             .save_for_hand_over(&mut self.leader.with(&mut self.cx))
@@ -111,27 +168,11 @@ impl<H: Host> EventLoop<H> {
         self.leader.hand_over(&mut self.cx, |shard| {
             self.logs.has_batches(shard) || self.groups.has_queued_writes(shard)
         });
-        if self.cx.stop.has_begun() {
-            self.review_stop();
-        }
-        is_busy |= self.logs.is_piece_due(&self.cx);
-        self.logs.end_turn();
-        self.cx.storage.kick();
-        self.cx.send_backlog();
-        is_busy |= self.cx.pump.flush(self.cx.now);
-        self.peers.resume(&mut self.cx);
-        is_busy |= self.resume_clients();
-        self.cx.port.flush_wakes();
-        is_busy |= self.caches.free_discarded();
-        if is_housekeeping && H::PUBLISHES_STATUS {
-            self.report();
-        }
-        let took = (self.cx.host.now() - self.cx.now).as_micros() as u64;
-        if took > self.cx.metrics.longest_turn_us.get() {
-            self.cx.metrics.longest_turn_us.set(took);
-        }
-        is_busy
-            || !self.cx.read_again.is_empty()
+    }
+
+    /// Whether a step has left work for an earlier one, which the next turn must do without waiting for input.
+    fn has_ready_work(&self) -> bool {
+        !self.cx.read_again.is_empty()
             || self.clients.subscriptions().has_work(&self.cx)
             || self.clients.has_access_work(&self.cx)
             || self.cx.has_backlog()
