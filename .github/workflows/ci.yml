@@ -24,7 +24,8 @@ jobs:
           - { name: all steps, steps: "" }
           - { name: oldest Rust, steps: oldest }
           - { name: release packages, steps: packages lto }
-    runs-on: ubuntu-24.04
+          - { name: 64-bit ARM, steps: packages lint test load, runner: ubuntu-24.04-arm }
+    runs-on: ${{ matrix.runner || 'ubuntu-24.04' }}
     timeout-minutes: 90
     container:
       # Debian 12, on which .ci/run can fetch all it needs. A newer Rust brings new lints, so it is raised by hand.

@@ -2,7 +2,9 @@
 # Runs in a guest: executes the scripts that emulator.py sends over the second serial port.
 # A request is one line of base64. Its answer is one line: the exit status, then both outputs in base64.
 
-exec </dev/ttyS1 >/dev/ttyS1
+# The kernel passes that variable from its command line to the first process, but systemd does not hand it on.
+port=/dev/${agent_port:-ttyS1}
+exec <"$port" >"$port"
 stty raw -echo
 echo ready
 while read -r request; do

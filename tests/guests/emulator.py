@@ -17,11 +17,26 @@ from dataclasses import dataclass
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-# An instruction takes 2 to this power in ns of the guest's time. Its CPUs share those instructions.
-INSTRUCTION_SHIFT = 1
 # Only ends a guest that hangs. The guests need a few minutes.
 HANG_S = 3600
-KERNEL_OPTIONS = "console=ttyS0 quiet panic=-1 mitigations=off nokaslr tsc=reliable no_timer_check cryptomgr.notests"
+KERNEL_OPTIONS = "quiet panic=-1 mitigations=off nokaslr tsc=reliable no_timer_check cryptomgr.notests"
+
+
+@dataclass(frozen=True)
+class Machine:
+    emulator: str
+    board: str
+    processor: str
+    # The name of its serial ports, without their number.
+    serial: str
+    # An instruction takes 2 to this power in ns of the guest's time. Its CPUs share those instructions.
+    instruction_shift: int
+    # Unpacked packages with busybox and the shared libraries, if the host's do not run on it.
+    userland: Path | None = None
+
+
+# That processor has instructions for AES and CRC, and none of the wider vectors, which are slow to emulate.
+X86 = Machine("qemu-system-x86_64", "q35", "Westmere", "ttyS", instruction_shift=1)
 
 
 @dataclass(frozen=True)
@@ -97,9 +112,8 @@ def add_modules(kernel: Path, root: Path, names: Sequence[str]) -> None:
         add(name)
 
 
-def add_program(root: Path, program: Path) -> None:
-    """Copies a program or script to /opt, and its shared libraries to where it looks for them."""
-    shutil.copy(program, root / "opt")
+def add_libraries(root: Path, program: Path) -> None:
+    """Copies the shared libraries of one of the host's programs to where it looks for them."""
     # ldd fails for a script, which needs no libraries.
     listed = subprocess.run(["ldd", program], capture_output=True, text=True, check=False).stdout
     for library in re.findall(r"/(\S+) \(0x", listed):
@@ -113,42 +127,49 @@ def installed(name: str) -> Path:
     return Path(path)
 
 
-def make_initramfs(work: Path, kernel: Path, drive: Drive, programs: Sequence[Path]) -> Path:
+def make_initramfs(work: Path, machine: Machine, kernel: Path, drive: Drive, programs: Sequence[Path]) -> Path:
     root = work / "root"
     for directory in ("bin", "data", "dev", "etc", "modules", "opt", "proc", "run", "sys", "tmp"):
         (root / directory).mkdir(parents=True)
-    shutil.copy(installed("busybox"), root / "bin")
+    if machine.userland:
+        shutil.copy(machine.userland / "usr/bin/busybox", root / "bin")
+        shutil.copytree(machine.userland / "usr/lib", root / "lib", symlinks=True)
+    else:
+        shutil.copy(installed("busybox"), root / "bin")
     shutil.copy(HERE / "init.sh", root / "init")
     (root / "etc/hosts").write_text("127.0.0.1 localhost\n")
     add_modules(kernel, root, ["crc32c_generic", "nvme", drive.file_system])
     for program in [HERE / "agent.sh", *programs]:
-        add_program(root, program)
+        shutil.copy(program, root / "opt")
+        if not machine.userland:
+            add_libraries(root, program)
     pack = "chmod -R a+rX . && find . | busybox cpio -o -H newc -R 0:0 >../initramfs"
     subprocess.run(pack, shell=True, cwd=root, check=True, capture_output=True)
     return work / "initramfs"
 
 
 @contextlib.contextmanager
-def boot(kernel: Path, drive: Drive, programs: Sequence[Path] = ()) -> Iterator[Guest]:
+def boot(kernel: Path, drive: Drive, programs: Sequence[Path] = (), machine: Machine = X86) -> Iterator[Guest]:
     """`kernel` is an unpacked kernel package. The guest loses its power when the block ends."""
     with tempfile.TemporaryDirectory() as directory:
         work = Path(directory)
         console = work / "console"
         console.touch()
         sectors = f"logical_block_size={drive.sector_bytes},physical_block_size={drive.sector_bytes}"
+        ports = f"console={machine.serial}0 agent_port={machine.serial}1"
+        storage = f"nvme_core.multipath={drive.multipath:d} file_system={drive.file_system}"
         options = [
-            ("-machine", "q35"),
+            ("-machine", machine.board),
             ("-accel", "tcg"),
-            ("-icount", f"shift={INSTRUCTION_SHIFT}"),
-            # It has instructions for AES and CRC, and none of the wider vectors, which are slow to emulate.
-            ("-cpu", "Westmere"),
+            ("-icount", f"shift={machine.instruction_shift}"),
+            ("-cpu", machine.processor),
             ("-smp", "2"),
             ("-m", "2048"),
             ("-nic", "none"),
             ("-display", "none"),
             ("-kernel", str(next(kernel.glob("boot/vmlinuz-*")))),
-            ("-initrd", str(make_initramfs(work, kernel, drive, programs))),
-            ("-append", f"{KERNEL_OPTIONS} nvme_core.multipath={drive.multipath:d} file_system={drive.file_system}"),
+            ("-initrd", str(make_initramfs(work, machine, kernel, drive, programs))),
+            ("-append", f"{KERNEL_OPTIONS} {ports} {storage}"),
             ("-serial", f"file:{console}"),
             ("-chardev", "stdio,id=agent"),
             ("-serial", "chardev:agent"),
@@ -158,7 +179,7 @@ def boot(kernel: Path, drive: Drive, programs: Sequence[Path] = ()) -> Iterator[
             ("-device", "nvme,serial=drive,subsys=subsystem"),
             ("-device", f"nvme-ns,drive=image,{sectors}"),
         ]
-        command = ["qemu-system-x86_64", "-nodefaults", "-no-reboot"]
+        command = [machine.emulator, "-nodefaults", "-no-reboot"]
         command += [word for option in options for word in option]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as emulator:
             watchdog = threading.Timer(HANG_S, emulator.kill)

@@ -10,6 +10,7 @@ import json
 import sys
 import tempfile
 import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from emulator import Drive, Guest, boot, installed
@@ -67,6 +68,10 @@ def test_check(guest: Guest) -> None:
     guest.run(f"{AS_USER} felix-uring check --data-dir /data/check")
     report = json.loads(guest.run(f"{AS_USER} felix-uring check --data-dir /proc/check --json", 6))
     assert "data-directory" in [check["name"] for check in report["checks"] if check["status"] == "fail"], report
+
+
+def test_check_names_kernel_workers(guest: Guest) -> None:
+    assert "ok   kernel-workers: " in guest.run(f"{AS_USER} felix-uring check --data-dir /data/check")
 
 
 def test_main_job(guest: Guest) -> None:
@@ -127,9 +132,16 @@ def test_tuning(guest: Guest) -> None:
     assert guest.run(f"{queue}; {interrupts}") == before
 
 
+def run_tests(guest: Guest, tests: Sequence[Callable[[Guest], None]]) -> None:
+    for test in tests:
+        started = time.monotonic()
+        test(guest)
+        print(f"  {test.__name__}: passed in {time.monotonic() - started:.0f} s", flush=True)
+
+
 def main() -> None:
     programs, oldest, current = (Path(argument).resolve() for argument in sys.argv[1:])
-    tests = [test_check, test_main_job, test_kill_and_read_back, test_retention, test_tuning]
+    tests = [test_check, test_check_names_kernel_workers, test_main_job, test_kill_and_read_back, test_retention, test_tuning]
     hosts = [(oldest, "ext4", 512), (current, "xfs", 4096)]
     for kernel, file_system, sector_bytes in hosts:
         # Not /tmp, which may be in memory.
@@ -139,10 +151,7 @@ def main() -> None:
             with boot(kernel, drive, guest_programs(programs)) as guest:
                 assert int(guest.run("cat /sys/block/nvme0n1/queue/logical_block_size")) == sector_bytes
                 print(f"Linux {guest.run('uname -r').strip()}, {file_system}, sectors of {sector_bytes} bytes")
-                for test in tests:
-                    started = time.monotonic()
-                    test(guest)
-                    print(f"  {test.__name__}: passed in {time.monotonic() - started:.0f} s", flush=True)
+                run_tests(guest, tests)
     print(f"kernels: {len(hosts) * len(tests)} passed, 0 failed")
 
 
