@@ -141,7 +141,14 @@ def run_tests(guest: Guest, tests: Sequence[Callable[[Guest], None]]) -> None:
 
 def main() -> None:
     programs, oldest, current = (Path(argument).resolve() for argument in sys.argv[1:])
-    tests = [test_check, test_check_names_kernel_workers, test_main_job, test_kill_and_read_back, test_retention, test_tuning]
+    tests = [
+        test_check,
+        test_check_names_kernel_workers,
+        test_main_job,
+        test_kill_and_read_back,
+        test_retention,
+        test_tuning,
+    ]
     hosts = [(oldest, "ext4", 512), (current, "xfs", 4096)]
     for kernel, file_system, sector_bytes in hosts:
         # Not /tmp, which may be in memory.
