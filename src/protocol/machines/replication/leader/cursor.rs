@@ -594,6 +594,13 @@ impl Cursor {
         was_refused
     }
 
+    /// Ends the rebuild in progress. Returns whether there was one, whose slot must be given back.
+    pub(super) fn release_slot(&mut self) -> bool {
+        self.rebuild_tail = None;
+        self.last_rebuild_batch = None;
+        std::mem::take(&mut self.holds_slot)
+    }
+
     /// Forgets the follower's acknowledged offset and the requests in flight.
     pub(super) fn start_over(&mut self) {
         self.discard();

@@ -428,7 +428,7 @@ impl<G: ReportGate> ShardLeader<G> {
             .iter_mut()
             .find(|shipped| shipped.log == ReplicaLog::GroupCursors);
         let waiting = cursors.and_then(|shipped| shipped.cursors.get_mut(place));
-        if waiting.is_some_and(|cursor| std::mem::replace(&mut cursor.holds_slot, false)) {
+        if waiting.is_some_and(|cursor| cursor.release_slot()) {
             slots.give_back();
         }
     }
@@ -457,7 +457,7 @@ impl<G: ReportGate> ShardLeader<G> {
             }
             RebuildStep::Completed | RebuildStep::Interrupted => true,
         };
-        if is_over && std::mem::replace(&mut cursor.holds_slot, false) {
+        if is_over && cursor.release_slot() {
             slots.give_back();
             if matches!(rebuild, RebuildStep::Completed | RebuildStep::Started) {
                 self.events
@@ -491,7 +491,7 @@ impl<G: ReportGate> ShardLeader<G> {
 
     fn give_slots_back(&mut self, slots: &dyn RebuildSlots) {
         for cursor in self.logs.iter_mut().flat_map(|log| &mut log.cursors) {
-            if std::mem::replace(&mut cursor.holds_slot, false) {
+            if cursor.release_slot() {
                 slots.give_back();
             }
         }

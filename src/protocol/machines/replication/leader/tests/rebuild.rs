@@ -58,6 +58,18 @@ fn a_rebuild_ends_although_the_log_keeps_growing() {
 }
 
 #[test]
+fn a_rebuild_that_ends_before_its_last_answer_leaves_no_trace() {
+    let mut lead = diverged(0, 1);
+    let asked = lead.ask_main(B).unwrap();
+    lead.answer(B, asked.id, ok(0));
+    let first = lead.send(B, 60);
+    lead.send(B, 100);
+    lead.answer(B, first, ok(100));
+    assert_eq!(lead.slots.free.get(), 1);
+    assert!(lead.leader.short_paths_agree(lead.now));
+}
+
+#[test]
 fn a_rebuild_on_a_full_disk_holds_up_no_other() {
     let (mut lead, id) = rebuilding_under_load();
     lead.answer(B, id, refused(PeerCode::StorageFailed));
