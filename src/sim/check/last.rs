@@ -73,7 +73,10 @@ impl Judge {
                 None => return self.fail(40, format!("request {id} never ends")),
                 Some(Ended::Stored { node, at }) if at.first_written().is_some() => {
                     let holders: Vec<usize> = match catalog.is_replicated(shard) {
-                        false => node.iter().copied().collect(),
+                        // A shard without replicas moves without its records, which `delete-unassigned-after-s` deletes.
+                        false => (node.iter().copied())
+                            .filter(|node| !self.ever_unassigned.contains(&(*node, key)))
+                            .collect(),
                         // Skip replicated shards with `leader` consistency: a failover may lose their acknowledged
                         // writes.
                         true if catalog.shards[shard].acknowledge == Acknowledge::Leader => {

@@ -134,6 +134,8 @@ pub struct Judge {
     /// Logs that their broker deletes because its catalog, which may lag, has it outside the replica set: the shard's
     /// generation in that catalog. An entry lasts until the log has accepted a later one.
     pub(super) unassigned: BTreeMap<(usize, LogKey), u64>,
+    /// Logs that their broker has deleted at any time, because their shard had moved away.
+    pub(super) ever_unassigned: BTreeSet<(usize, LogKey)>,
     /// The highest `forward-attempts` that a broker has drawn.
     pub(super) most_attempts: u32,
     /// The largest `peer-request-timeout-ms` that was drawn for a broker.

@@ -524,6 +524,7 @@ impl Core {
                     .map(|view| env.catalog.assignment(view, key.shard));
                 if let Some(known) = known.filter(|it| !it.replicas.contains(&node)) {
                     env.judge.unassigned.insert((node, key), known.generation);
+                    env.judge.ever_unassigned.insert((node, key));
                 }
             }
             _ => {}
