@@ -113,7 +113,9 @@ impl Broker {
                 ..Node::clone(node)
             },
         );
-        Ok(Plan::new(summary, vec![step]))
+        let mut plan = Plan::new(summary, vec![step]);
+        plan.drained = (intent != Intent::Active).then(|| self.node.clone());
+        Ok(plan)
     }
 
     pub(crate) fn undrain(&self, out: &mut dyn Write) -> Result<()> {

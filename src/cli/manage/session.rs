@@ -19,9 +19,9 @@ use felix_uring_protocol::catalog::etcd::shard::{Goal, ShardState};
 use felix_uring_protocol::catalog::etcd::store::{
     Body, Change, Request, Revision, Step, StoreError,
 };
-use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState};
+use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Intent};
 use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
-use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_server::etcd;
 use felix_uring_server::logging::one_line;
 
@@ -172,6 +172,8 @@ pub(super) struct Plan {
     pub goals: Vec<(ShardId, Goal)>,
     /// The goals only even out the cluster, so no writer is to wait for a follower that is far behind.
     pub is_balancing: bool,
+    /// The broker that it drains, which somebody else may make active again.
+    pub drained: Option<NodeId>,
 }
 
 impl Plan {
@@ -227,6 +229,12 @@ impl Plan {
 
     fn text(&self, opening: &str) -> String {
         format!("{opening} {}", self.change())
+    }
+
+    fn undrained(&self, view: &View) -> Option<&NodeId> {
+        let is_active =
+            |id: &&NodeId| (view.nodes.get(*id)).is_some_and(|node| node.intent == Intent::Active);
+        self.drained.as_ref().filter(is_active)
     }
 
     /// The moves that have ended otherwise than planned.
@@ -500,7 +508,13 @@ impl Consent {
         let (outcome, opening) = if self.dry_run {
             ("dry_run", "would".to_owned())
         } else if self.wait {
-            let view = store.wait_until_served(self.timeout, pending)?;
+            let left = |view: &View| plan.undrained(view).map_or_else(|| pending(view), |_| 0);
+            let view = store.wait_until_served(self.timeout, left)?;
+            if let Some(node) = plan.undrained(&view) {
+                return Err(CommandError::failed(format!(
+                    "the drain was cancelled: {node} has been made active again"
+                )));
+            }
             let heading = "the planner has given these moves up, because a broker was lost or a copy outlasted --move-timeout (see `felix-uring cluster set`):";
             refuse_any(Exit::Failed, heading, &plan.given_up(&view))?;
             (

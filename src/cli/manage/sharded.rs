@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::shard::Goal;
+use felix_uring_protocol::catalog::etcd::shard::{Goal, ShardState};
 use felix_uring_protocol::catalog::etcd::store::Step;
 use felix_uring_protocol::catalog::etcd::values::Spec;
 use felix_uring_protocol::catalog::etcd::view::View;
@@ -119,6 +119,8 @@ pub(super) fn change(
                     first_leads: false,
                 },
             );
+        } else if let Some(goal) = replicas.and_then(|_| widened(state, count)) {
+            aim(&mut plan, id, state, goal);
         } else if outdated.get(id) == Some(&state.generation)
             && state.is_open()
             && state.replicas.len() > 1
@@ -128,6 +130,18 @@ pub(super) fn change(
         }
     }
     Ok(plan)
+}
+
+/// For a shard that has yet to drop replicas: a goal that keeps up to `count` of them, if its own keeps fewer.
+fn widened(state: &ShardState, count: usize) -> Option<Goal> {
+    let mut goal = state.goal.clone()?;
+    let kept = goal.replicas.len();
+    if kept >= count.min(state.replicas.len()) {
+        return None;
+    }
+    let dropped = (state.replicas.iter()).filter(|node| !state.target().contains(node));
+    goal.replicas.extend(dropped.take(count - kept).cloned());
+    Some(goal)
 }
 
 /// Adds what a change of retention deletes, and who has yet to read the stream.

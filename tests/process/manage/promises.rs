@@ -88,6 +88,44 @@ async fn three_replicas_are_quorum_and_a_weaker_choice_says_what_it_can_lose() {
     assert_eq!(brokers.shard_of("cache", "jobs").generation, before + 1);
 }
 
+/// Three stopped brokers, so that no planned change can begin.
+fn stopped_cluster() -> Option<(Brokers, Operator)> {
+    let mut brokers = start(3, |spec| {
+        spec.streams = vec![replicated("jobs", 3, "quorum").led_by(&[0])];
+    })?;
+    let operator = Operator::of(&brokers);
+    operator.wait_healthy();
+    (0..3).for_each(|node| brokers.kill(node));
+    Some((brokers, operator))
+}
+
+#[test]
+fn a_lowering_of_replicas_that_waits_can_be_taken_back() {
+    let Some((brokers, operator)) = stopped_cluster() else {
+        return;
+    };
+    for replicas in [1, 2, 3] {
+        operator.json(&format!("set {JOBS} --replicas {replicas} --yes"));
+        let state = &brokers.etcd().keys().unwrap()[&format!("shard/{JOBS}/00000")];
+        let goal = state["goal"]["replicas"].as_array();
+        assert_eq!(goal.map(Vec::len), Some(replicas), "{state}");
+    }
+}
+
+#[test]
+fn a_wait_for_a_drain_ends_when_it_is_cancelled() {
+    let Some((brokers, operator)) = stopped_cluster() else {
+        return;
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| operator.is_refused("drain node-1 --yes --wait", 1, "cancelled"));
+        eventually("the begin of the drain", || {
+            brokers.etcd().keys().unwrap()["node/node-1"]["intent"] == "draining"
+        });
+        operator.json("undrain node-1 --yes");
+    });
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_disk_acknowledges_nothing_as_quorum() {
     let Some(mut brokers) = start(3, |spec| {
