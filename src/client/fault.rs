@@ -15,7 +15,7 @@ pub enum Fault {
     #[error("no answer: {0}")]
     Lost(String),
     /// Another broker leads the shard, at this address if it is known.
-    #[error("the shard has no leader; see `felix-uring cluster status`")]
+    #[error("the shard has no leader, or waits for a repair; see `felix-uring cluster status`")]
     Moved(Option<String>),
     #[error("{}", .0.message)]
     Refused(Refusal),

@@ -204,7 +204,7 @@ impl View {
         if is_left_behind {
             "it is kept only for records that were given up; save them with `felix-uring log dump`, stop that broker and run `felix-uring log delete` there"
         } else {
-            "it is rebuilt if the shard has another; otherwise see `felix-uring status` on that broker"
+            "it is repaired from another replica; if there is none, see `felix-uring status` on that broker"
         }
     }
 
