@@ -4,7 +4,7 @@
     bench/figures.py target/release/felix-bench DIR [SECTION...]
 
 DIR lies on the disk that is to be measured, and needs 10 GB. The report of each run stays there and is used again, so
-an interrupted call goes on where it stopped; empty DIR to measure again. A call takes about 25 minutes of an idle
+an interrupted call goes on where it stopped; empty DIR to measure again. A call takes about 15 minutes of an idle
 machine, and needs what `felix-bench peers`, `failover` and `--mtu` need.
 """
 
@@ -33,6 +33,7 @@ DEFERRED = " -- --group-deferred-acks"
 SHARDS = 256
 # The load tool calls a run sustained once every shard has received this many times its limit.
 FILLS = 4
+RETENTION_BYTES = 128 << 10
 SUSTAINED_SECONDS = 8
 ROUNDS = 3
 # Publishes a second at which the CPUs are mostly idle, so that the latency is not a wait for them.
@@ -43,14 +44,13 @@ LIGHT_PUBLISHES = 200
 class Shape:
     name: str
     flags: str
-    retention_bytes: int
 
 
 SHAPES = [
-    Shape("singles, `quorum`", f"{SINGLES} {QUORUM}", 128 << 10),
-    Shape("singles, one replica", SINGLES, 128 << 10),
-    Shape("batches, `quorum`", QUORUM, 1 << 20),
-    Shape("batches, one replica", "", 1 << 20),
+    Shape("singles, `quorum`", f"{SINGLES} {QUORUM}"),
+    Shape("singles, one replica", SINGLES),
+    Shape("batches, `quorum`", QUORUM),
+    Shape("batches, one replica", ""),
 ]
 
 # The shapes of `felix-bench peers`, by the names of its `--shapes`.
@@ -130,11 +130,11 @@ def short_run(runs: Runs, shape: Shape, shards: int) -> Any:
 def sustained_run(runs: Runs, shape: Shape, number: int) -> Any:
     """A run at full speed, until the retained data has turned over and for some seconds more."""
     short = short_run(runs, shape, SHARDS)
-    records = FILLS * SHARDS * shape.retention_bytes / short["workload"]["payload_bytes"]
+    records = FILLS * SHARDS * RETENTION_BYTES / short["workload"]["payload_bytes"]
     # Retention and the verifying subscriber slow a run, and some shards fill later than others.
     expected = short["result"]["records_per_s"] / 2
     seconds = math.ceil(1.25 * records / expected) + SUSTAINED_SECONDS
-    flags = f"{shape.flags} --shards {SHARDS} --retention {shape.retention_bytes} --rounds 1 --no-probe"
+    flags = f"{shape.flags} --shards {SHARDS} --retention {RETENTION_BYTES} --rounds 1 --no-probe"
     name = f"sustained {shape.name} {number}"
     report = runs.report(name, f"forward {flags} --duration {seconds}s")["sustained"]
     if report["rate_ratio"] is None:
@@ -143,8 +143,9 @@ def sustained_run(runs: Runs, shape: Shape, number: int) -> Any:
 
 
 def sustained(runs: Runs) -> str:
+    """Batches are left out: they reach their limit during the warm-up, so there is no rate before the first trim."""
     rows = []
-    for shape in SHAPES:
+    for shape in (shape for shape in SHAPES if SINGLES in shape.flags):
         rounds = [sustained_run(runs, shape, number) for number in range(ROUNDS)]
         written = statistics.median(report["turned_over"]["device_bytes_per_payload_byte"] for report in rounds)
         rows.append([shape.name, spread_of(report["rate_ratio"] for report in rounds), f"{written:.2f}"])
