@@ -20,7 +20,7 @@ impl Destination {
         self.wait_caught_up(timeout)
     }
 
-    /// Waits until every leader reports no replication lag. The reported lag can be a second old, so it must stay zero
+    /// Waits until every leader reports no lag and no halted replica. A report can be a second old, so that must last
     /// for `STABLE`.
     pub fn wait_caught_up(&self, timeout: Duration) -> Result<()> {
         let Some(own) = &self.own else {
@@ -35,7 +35,7 @@ impl Destination {
                 let cores = status["cores"].as_array().cloned().unwrap_or_default();
                 for core in cores {
                     let replication = &core["replication"];
-                    if replication["lag_records"] != 0 || replication["waiting_writes"] != 0 {
+                    if !is_caught_up(replication) {
                         lagging.push(format!("{}: {replication}", node.node_id()));
                     }
                 }
@@ -51,6 +51,15 @@ impl Destination {
             std::thread::sleep(POLL);
         }
     }
+}
+
+/// Judges `replication` in a core's status. Its lag leaves out a replica that has fallen behind retention, and waits
+/// for its rebuild.
+fn is_caught_up(replication: &serde_json::Value) -> bool {
+    let counts = ["lag_records", "waiting_writes", "rebuilding"];
+    let halted = replication["halted"].as_array();
+    let is_zero = |count: &&str| replication[count].as_u64().unwrap_or(0) == 0;
+    counts.iter().all(is_zero) && halted.is_none_or(Vec::is_empty)
 }
 
 /// Compares every replica of every shard with its leader's log. The brokers must be stopped.
@@ -137,4 +146,20 @@ fn difference(
         next = here.next_offset;
     }
     Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_replica_that_awaits_its_rebuild_is_not_caught_up() {
+        let mut status =
+            json!({"lag_records": 0, "waiting_writes": 0, "rebuilding": 0, "halted": []});
+        assert!(is_caught_up(&status));
+        status["halted"] = json!([{"reason": "needs_bootstrap"}]);
+        assert!(!is_caught_up(&status));
+    }
 }
