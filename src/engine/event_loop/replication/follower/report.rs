@@ -27,15 +27,14 @@ impl Follower {
             .is_some_and(|replica| !replica.is_closing)
     }
 
-    /// How far a replica is known to equal the log of that generation's leader.
+    /// How far a replica's stored records are known to equal the log of that generation's leader.
     pub(crate) fn matched_offset(
         &self,
         key: &ReplicaLogKey,
         generation: Generation,
     ) -> Option<u64> {
-        let state = self.replicas.get(*self.by_key.get(key)?)?.machine.state();
-        let matched = state.match_mark.filter(|_| state.accepted == generation)?;
-        Some(matched.min(state.durable_tail))
+        let replica = self.replicas.get(*self.by_key.get(key)?)?;
+        replica.machine.matched_in_storage(generation)
     }
 
     /// The replicas that have halted for a broken invariant.

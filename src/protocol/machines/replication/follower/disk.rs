@@ -15,6 +15,10 @@ impl FollowerLog {
         if !self.passes(self.check_work(&work)) {
             return;
         }
+        let discards_unmatched = match work {
+            DiskWork::RaiseBase { base, .. } => self.match_mark() < Some(base),
+            _ => matches!(work, DiskWork::Place { .. }),
+        };
         let at = &mut self.at;
         match &work {
             DiskWork::Accept { generation } => at.accepted = at.accepted.max(*generation),
@@ -45,7 +49,7 @@ impl FollowerLog {
         self.pending.push_back(Pending {
             ticket,
             tail_after: self.at.tail,
-            is_placing: matches!(work, DiskWork::Place { .. }),
+            discards_unmatched,
             is_done: false,
         });
         self.outbox.push_back(FollowerAction::Disk { ticket, work });

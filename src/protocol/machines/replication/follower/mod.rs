@@ -134,8 +134,9 @@ struct Pending {
     ticket: u64,
     /// The log's durable tail once this work has completed.
     tail_after: u64,
-    /// The work replaces the log, so until it completes storage reports the old log's offsets.
-    is_placing: bool,
+    /// The work discards records that were not matched with the leader. Until it completes, storage still reports
+    /// their offsets and serves them.
+    discards_unmatched: bool,
     is_done: bool,
 }
 
@@ -276,6 +277,18 @@ impl FollowerLog {
             .filter(|_| matched.generation == generation && is_of_its_run)
     }
 
+    /// The offset below which every record that storage serves is known to equal that of `generation`'s leader.
+    ///
+    /// A trim or rebuild raises the matched offset past the records that it discards as soon as it is queued, so there
+    /// is no such offset until it is durable, or until the log's state has been read again after its failure.
+    pub fn matched_in_storage(&self, generation: Generation) -> Option<u64> {
+        let is_settled = self.health != LogHealth::Poisoned
+            && self.resync.is_none()
+            && !self.is_discarding_unmatched();
+        let matched = self.match_mark()?.min(self.at.durable_tail);
+        (is_settled && self.at.accepted == generation).then_some(matched)
+    }
+
     /// The commit offset, capped at the durable tail, for storage to persist.
     #[inline]
     pub fn durable_commit(&self) -> u64 {
@@ -374,9 +387,13 @@ impl FollowerLog {
         if base <= self.at.base {
             return;
         }
-        if !self.pending.iter().any(|pending| pending.is_placing) {
+        if !self.is_discarding_unmatched() {
             self.on_base_raised(base);
         }
+    }
+
+    fn is_discarding_unmatched(&self) -> bool {
+        self.pending.iter().any(|work| work.discards_unmatched)
     }
 
     /// Retention or compaction has trimmed the records below `base`.

@@ -87,7 +87,7 @@ impl FollowerLog {
         self.pending.push_back(Pending {
             ticket: self.last_ticket,
             tail_after: end,
-            is_placing: false,
+            discards_unmatched: false,
             is_done: false,
         });
         self.owed.push_back(Owed {

@@ -64,10 +64,11 @@ impl FollowerLog {
         let (generation, records) = (request.generation, base - self.at.base);
         if is_matched {
             self.note(FollowerNote::Shortened { base, records });
-        } else {
-            self.match_from(request, base);
         }
         self.start(DiskWork::RaiseBase { generation, base });
+        if !is_matched {
+            self.match_from(request, base);
+        }
         self.owe(request, OwedAnswer::Matched);
     }
 

@@ -212,6 +212,33 @@ fn a_main_log_is_trimmed_to_where_a_new_leader_can_compare_it() {
     assert_eq!(f.records(2, 30, &["a30"]), ok(31));
 }
 
+/// A successor's cache and another replica's repair read from storage, and would take a former leader's records.
+#[test]
+fn records_that_are_about_to_be_discarded_do_not_count_as_matched() {
+    let trim = ReplicateBody::Trim { base_offset: 30 };
+    let rebuild = ReplicateBody::Rebuild { base_offset: 30 };
+    for request in [trim, rebuild] {
+        for failure in [None, Some(DiskError::Full), Some(DiskError::Failed)] {
+            let mut f = holding(50);
+            f.set_view(view(2, "b"));
+            f.reconnect();
+            assert_eq!(f.records(2, 0, &["a0"]), ok(1));
+            assert_eq!(f.machine.matched_in_storage(Generation(2)), Some(1));
+            f.syncs_at_once = false;
+            f.send_from("b", 2, request.clone());
+            assert_eq!(f.machine.state().match_mark, Some(30));
+            assert_eq!(f.machine.matched_in_storage(Generation(2)), None);
+            match failure {
+                Some(error) => f.fail_all(error),
+                None => f.sync_all(),
+            }
+            let matched = failure.is_none().then_some(30);
+            assert_eq!(f.machine.matched_in_storage(Generation(2)), matched);
+            assert_eq!(f.machine.matched_in_storage(Generation(3)), None);
+        }
+    }
+}
+
 /// Until the rebuilt log is durable, storage reports the discarded log's base, which the follower must not adopt.
 #[test]
 fn the_old_base_is_ignored_during_a_rebuild() {
