@@ -258,6 +258,19 @@ impl Follower {
         }
     }
 
+    /// A repair has found no good copy of this record. Returns the replica's new base if that has it trimmed.
+    pub(crate) fn handle_lost(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        key: &ReplicaLogKey,
+        offset: u64,
+    ) -> Option<u64> {
+        let id = *self.by_key.get(key)?;
+        let base = self.replicas.get_mut(id)?.machine.on_lost(offset)?;
+        self.run(cx, id);
+        Some(base)
+    }
+
     /// A log that was closed because of damage is usable again.
     pub(crate) fn handle_reopened(&mut self, cx: &mut Context<impl Host>, key: &ReplicaLogKey) {
         let Some(&id) = self.by_key.get(key) else {

@@ -72,6 +72,20 @@ impl FollowerLog {
         self.owe(request, OwedAnswer::Matched);
     }
 
+    /// No replica has a good copy of the record at `offset`. If the leader has trimmed it, this stream is trimmed as
+    /// far too, and the new base is returned. Otherwise it would stay damaged until its own retention got there, which
+    /// may be never, and only a leader can accept a loss.
+    pub fn on_lost(&mut self, offset: u64) -> Option<u64> {
+        let base = self.released_below().min(self.at.durable_tail);
+        let is_writable = self.health == LogHealth::Open && self.resync.is_none();
+        if !is_writable || !(self.at.base..base).contains(&offset) {
+            return None;
+        }
+        let generation = self.at.accepted;
+        self.start(DiskWork::RaiseBase { generation, base });
+        Some(base)
+    }
+
     /// Handles a rebuild request by discarding the log. Refuses if `base` is below the commit offset and this leader
     /// has sent a record that conflicts with a committed one.
     pub(super) fn decide_rebuild(&mut self, request: FollowerRequest, base: u64) {

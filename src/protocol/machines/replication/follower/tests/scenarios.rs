@@ -153,6 +153,19 @@ fn a_replica_trims_no_records_that_it_has_not_matched() {
 }
 
 #[test]
+fn a_stream_trims_lost_records_only_as_far_as_its_leader_has() {
+    let mut f = holding(50);
+    assert_eq!(f.machine.on_lost(5), None, "the leader may accept the loss");
+    assert_eq!(f.trim(1, 30), ok(50));
+    assert_eq!(f.machine.on_lost(30), None);
+    assert_eq!(f.machine.on_lost(5), Some(30));
+    f.pump();
+    assert_eq!(f.synced.bytes(), names("a", 30..50));
+    assert_eq!(f.machine.on_lost(5), None);
+    assert_eq!(f.records(1, 50, &["a50"]), ok(51));
+}
+
+#[test]
 fn the_trim_of_a_stream_waits_for_the_records_below_it() {
     let mut f = holding(50);
     f.syncs_at_once = false;
