@@ -2,7 +2,7 @@
 //! configuration, the handle for requests, and the events that come back.
 
 use std::fs::File;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::Arc;
 
 use crossbeam_channel::{bounded, Receiver, Sender};
@@ -134,6 +134,8 @@ pub struct PoolGauges {
     pub is_waited_for: AtomicBool,
     /// Whether the core needs a reserve segment.
     pub(crate) needs_reserve: AtomicBool,
+    /// How many segments the core has received. While one is on its way, `needs_reserve` is outdated.
+    pub(crate) segments_received: AtomicU64,
     /// The bytes at the start of the newest reserve segment that have their blocks already.
     pub(crate) reserve_allocated_bytes: AtomicU64,
     /// Disk space that waits to be freed or rewritten, set by the core.
@@ -159,6 +161,24 @@ pub struct SegmentPool {
     /// Counters and flags shared with the thread.
     pub gauges: Arc<PoolGauges>,
     thread: Option<std::thread::JoinHandle<()>>,
+}
+
+impl PoolGauges {
+    /// Call it on the core, for each event that it takes.
+    pub(super) fn note_received(&self, event: &PoolEvent) {
+        if matches!(event, PoolEvent::Segment { .. }) {
+            self.needs_reserve.store(false, Ordering::Relaxed);
+            // Released, so that the thread cannot see the count without the cleared flag.
+            self.segments_received.fetch_add(1, Ordering::Release);
+        }
+    }
+
+    /// Whether the core needs a reserve segment although it has received every segment so far.
+    pub(super) fn take_need_of_reserve(&self) -> bool {
+        let received = self.segments_received.load(Ordering::Acquire);
+        received == self.segments_made.load(Ordering::Relaxed)
+            && self.needs_reserve.swap(false, Ordering::Relaxed)
+    }
 }
 
 impl SegmentPool {
@@ -240,12 +260,15 @@ impl SegmentPool {
     pub(crate) fn wait_event(&self) -> PoolEvent {
         self.events
             .recv()
+            .inspect(|event| self.gauges.note_received(event))
             .unwrap_or_else(|_| PoolEvent::Failed("the segment thread has ended".to_owned()))
     }
 
     /// The next event, if any.
     pub fn poll_event(&self) -> Option<PoolEvent> {
-        self.events.try_recv().ok()
+        let event = self.events.try_recv().ok()?;
+        self.gauges.note_received(&event);
+        Some(event)
     }
 }
 

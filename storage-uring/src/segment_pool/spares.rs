@@ -98,7 +98,7 @@ impl Worker {
         let is_first = self.gauges.segments_made.load(Ordering::Relaxed) == 0;
         let needs_reserve = self.pending > 0
             && self.spares.is_empty()
-            && (is_first || self.gauges.needs_reserve.swap(false, Ordering::Relaxed));
+            && (is_first || self.gauges.take_need_of_reserve());
         let sparse_from_bytes = if !needs_reserve {
             None
         } else if !is_first {

@@ -89,6 +89,34 @@ fn a_freed_file_is_reused_as_it_is_and_no_new_one_is_made_ahead() {
     assert!(!sealed.worker.has_to_make_spares());
 }
 
+/// With two segments ready a core requests no more, and so would never learn that the disk has space again.
+#[test]
+fn a_need_that_a_segment_on_its_way_meets_gets_no_second_reserve_segment() {
+    let Sealed {
+        mut worker,
+        _queues: (_requests, events, _fingerprints),
+        _dir,
+        ..
+    } = Sealed::new();
+    worker.config.reserve_bytes = u64::MAX;
+    worker.pending = 2;
+    let gauges = Arc::clone(&worker.gauges);
+    let mut segments_after_a_round = || {
+        worker.add_spare();
+        worker.serve();
+        gauges.segments_made.load(Ordering::Relaxed)
+    };
+    assert_eq!(segments_after_a_round(), 1);
+    gauges.needs_reserve.store(true, Ordering::Relaxed);
+    assert_eq!(segments_after_a_round(), 1, "the first is on its way");
+    for event in events.try_iter() {
+        gauges.note_received(&event);
+    }
+    assert_eq!(segments_after_a_round(), 1, "the first has met the need");
+    gauges.needs_reserve.store(true, Ordering::Relaxed);
+    assert_eq!(segments_after_a_round(), 2);
+}
+
 #[test]
 fn a_file_whose_content_is_in_doubt_is_erased() {
     let doubts: [fn(&mut Sealed) -> io::Result<()>; 4] = [
