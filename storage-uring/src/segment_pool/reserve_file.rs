@@ -101,7 +101,8 @@ impl Worker {
         }
     }
 
-    /// Makes the file of a freed segment the reserve file, if that is better than the present one.
+    /// Makes the file of a freed segment the reserve file, if that is better than the present one. Returns false if it
+    /// has left the file untouched.
     pub(super) fn keep_as_reserve_file(&mut self, freed: &Path) -> io::Result<bool> {
         let wanted = self.wanted_reserve_file_bytes();
         if self.reserve_file_bytes >= wanted || own_bytes(freed) < wanted {
@@ -109,7 +110,8 @@ impl Worker {
         }
         // The file may stay for long, so the deleted records are erased now.
         if self.erase(freed, wanted).is_err() {
-            return Ok(false);
+            // It may be partly erased, so it must not be recycled under its old fingerprints.
+            return self.remove_in_steps(freed).map(|()| true);
         }
         std::fs::rename(freed, self.reserve_file())?;
         self.reserve_file_bytes = wanted;
