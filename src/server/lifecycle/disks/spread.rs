@@ -42,7 +42,7 @@ impl Disks {
         let is_new_removal = self.mark_leaving(removed)?;
         // A run that is repeated may have copies to remove first.
         if is_new_removal || !self.record.is_spreading {
-            self.check_space()?;
+            plan.extend(self.check_space()?);
         }
         let paths = &self.record.paths;
         for (core, (from, to)) in self
@@ -69,8 +69,10 @@ impl Disks {
         Ok(plan)
     }
 
-    /// A run that cannot finish would keep the broker from starting.
-    fn check_space(&self) -> Result<()> {
+    /// A run that cannot finish would keep the broker from starting. Returns a line for each directory that gets logs:
+    /// the command does not know the broker's reserve, so the operator has to compare it with what is left.
+    fn check_space(&self) -> Result<Vec<String>> {
+        let mut lines = Vec::new();
         let targets = self.record.placement(0, true);
         for (id, dir) in &self.record.paths {
             let arriving = self.record.cores.iter().enumerate().filter(|(core, from)| {
@@ -96,8 +98,15 @@ impl Disks {
                     ByteSize(needed)
                 ));
             }
+            if needed > 0 {
+                lines.push(format!(
+                    "leave {} free in {}; below reserve-bytes the broker refuses publishes",
+                    ByteSize(free - needed),
+                    dir.display()
+                ));
+            }
         }
-        Ok(())
+        Ok(lines)
     }
 
     /// Files that another user makes would be closed to the broker. Root makes them in the broker's name.
