@@ -51,6 +51,18 @@ fn disowning_changes_the_storage_id_of_a_stopped_broker() {
 }
 
 #[test]
+fn a_broker_says_that_it_waits_for_the_registration_of_its_former_directory() {
+    let Some(mut brokers) = start(1, |_| {}) else {
+        return;
+    };
+    let dir = brokers.cluster.node(0).data_dir().to_owned();
+    brokers.kill(0);
+    assert_eq!(log_command("disown --yes", &dir), 0);
+    brokers.cluster.node_mut(0).start().unwrap();
+    brokers.wait_log(0, "waiting for that registration to expire");
+}
+
+#[test]
 fn a_clone_of_a_running_broker_refuses_to_start() {
     let Some(mut brokers) = start(1, |_| {}) else {
         return;

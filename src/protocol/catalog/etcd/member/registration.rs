@@ -245,6 +245,9 @@ impl Member {
         }
         let is_restart = other.storage == self.config.storage
             && self.view.nodes.get(me)?.internal == self.config.node.internal;
+        if !is_restart && self.registration.claimed_at.is_none() {
+            tracing::warn!("this node id is still registered with another address or data directory; waiting for that registration to expire, up to catalog-lease-s");
+        }
         let since = *self.registration.claimed_at.get_or_insert(self.now);
         (is_restart && self.is_due(since + self.config.confirm_after)).then(|| self.enter(lease))
     }
