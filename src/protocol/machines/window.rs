@@ -149,7 +149,8 @@ mod tests {
         let mut window = Window::new(FIRST_BYTES, 1_000, Duration::from_millis(5));
         let mut now = MonoTime::ZERO;
         for took_ms in [1].into_iter().chain([40; 300]) {
-            let (start, bytes) = (window.start(now), window.bytes().min(FIRST_BYTES));
+            let start = window.start(now);
+            let bytes = window.bytes().min(FIRST_BYTES);
             now = now + Duration::from_millis(took_ms);
             window.on_end(start, bytes, bytes, now);
         }

@@ -111,7 +111,9 @@ pub fn overridden_catalog(args: &ServeArgs, environment: &[(String, String)]) ->
             continue;
         };
         if matches!(own.origin, Origin::File(..)) && own.text != found.text {
-            let (origin, own, used) = (&own.origin, shown(&own.text), shown(&found.text));
+            let origin = &own.origin;
+            let own = shown(&own.text);
+            let used = shown(&found.text);
             warnings.push(format!(
                 "{variable} = {used} overrides {name} = {own} {origin}; unset the variable to use the file's value"
             ));

@@ -235,7 +235,7 @@ impl Core {
             let settled = Instant::now() + CLOSE_SETTLE;
             linger(pump, |pump| !pump.has_work() && Instant::now() >= settled).await;
         }
-        // Again and again, because clients dial anew as soon as they are closed.
+        // Clients reconnect as soon as they are closed, so connections are closed until none is left.
         let close_all = |pump: &mut Pump| {
             pump.close_all(0, b"shutting down", Instant::now());
             pump.is_quiet()

@@ -111,7 +111,8 @@ pub fn preflight_report(config: &Config) -> preflight::PreflightReport {
 
 /// Writes a probe to each of `data_dirs`.
 fn report_for(config: &Config, data_dirs: Vec<PathBuf>) -> preflight::PreflightReport {
-    let (cores, storage) = (config.executor.cores.count(), &config.storage);
+    let cores = config.executor.cores.count();
+    let storage = &config.storage;
     let share = settings::CoreShare::new(&config.client, cores);
     let input = PreflightInput::new(
         data_dirs.first().cloned(),

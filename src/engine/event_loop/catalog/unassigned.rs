@@ -83,13 +83,14 @@ fn is_whole_without(view: &View, shard: &ShardId, me: &NodeId, accepted: Generat
         return false;
     };
     let in_sync = state.in_sync.iter().filter(|it| view.is_present(it));
+    let is_sound = |replica| !view.is_absent(replica) && !view.may_be_damaged(replica, shard);
     view.is_running()
         && view.is_writable(shard)
         && state.is_open()
         && view.is_present(&state.leader)
         && in_sync.count() >= min_in_sync(state.replicas.len())
         && state.replicas.len() >= spec.replicas.into()
-        && (state.replicas.iter()).all(|it| !view.is_absent(it) && !view.may_be_damaged(it, shard))
+        && state.replicas.iter().all(is_sound)
         && !state.target().contains(me)
         // An operator has given up records since, and this may be the last replica that has them.
         && state.accepted_loss.is_none_or(|at| at <= accepted)

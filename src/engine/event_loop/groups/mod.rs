@@ -347,7 +347,8 @@ fn restore_group(
         tracing::warn!(%shard, %group, entries, "dead letters past the group's position may be about records that a failover lost: deleted");
     }
     let (base, end) = (cx.oldest(log), cx.readable(log).end());
-    let (limits, progress) = (cx.settings.groups, Progress::decode(cursor, &ends));
+    let limits = cx.settings.groups;
+    let progress = Progress::decode(cursor, &ends);
     let mut machine = Group::resume(limits, cx.mono, restored, progress, base, end);
     if let Some(value) = cursor {
         machine.restore_claims(cx.mono, wall_ms(cx), value, &ends);

@@ -173,7 +173,8 @@ mod tests {
     #[test]
     fn the_limit_rises_while_the_follower_keeps_up_and_then_ends() {
         let mut limit = LagLimit::new(position(0, 2), at(0));
-        let (mut synced, mut rooms) = (2, Vec::new());
+        let mut synced = 2;
+        let mut rooms = Vec::new();
         for ms in (100..=800).step_by(100) {
             limit.advance(near(synced, synced), at(ms));
             let end = limit.write_end().unwrap();
