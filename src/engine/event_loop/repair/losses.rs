@@ -39,10 +39,7 @@ fn failure(key: &ReplicaLogKey, lost: &Offsets) -> ShardFailure {
 
 impl<H: Host> EventLoop<H> {
     pub(super) fn note_lost(&mut self, job: &Job, mut lost: Offsets) {
-        let first = lost.iter().next().map(|range| range.start);
-        let trimmed_to =
-            first.and_then(|offset| self.follower.handle_lost(&mut self.cx, &job.key, offset));
-        if let Some(base) = trimmed_to {
+        if let Some(base) = self.follower.handle_lost(&mut self.cx, &job.key, &lost) {
             let records = lost.remove_below(base);
             tracing::warn!(log = %job.key, records, base, "damaged records that the leader has already trimmed are trimmed here too; check this disk");
         }

@@ -28,6 +28,7 @@ use felix_uring_protocol::machines::replication::{
 use felix_uring_protocol::machines::stream::{Label, Labels};
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{Marks, MarksView, PayloadsIter};
+use storage_uring::offsets::Offsets;
 use storage_uring::{AppendError, CommitError, Completion, ControlEvent, LogRef, ReadError};
 
 use super::leader::state_of;
@@ -258,15 +259,15 @@ impl Follower {
         }
     }
 
-    /// A repair has found no good copy of this record. Returns the replica's new base if that has it trimmed.
+    /// A repair has found no good copy of these records. Returns the replica's new base if some are being trimmed.
     pub(crate) fn handle_lost(
         &mut self,
         cx: &mut Context<impl Host>,
         key: &ReplicaLogKey,
-        offset: u64,
+        lost: &Offsets,
     ) -> Option<u64> {
         let id = *self.by_key.get(key)?;
-        let base = self.replicas.get_mut(id)?.machine.on_lost(offset)?;
+        let base = self.replicas.get_mut(id)?.machine.on_lost(lost)?;
         self.run(cx, id);
         Some(base)
     }

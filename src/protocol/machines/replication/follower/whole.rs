@@ -1,5 +1,7 @@
 //! Handles the requests that move a log's base: bootstrap, trim and rebuild.
 
+use storage_uring::offsets::Offsets;
+
 use super::{
     Change, DiskWork, FollowerLog, FollowerNote, FollowerRequest, LogHealth, Matched, OwedAnswer,
     Stage,
@@ -72,15 +74,15 @@ impl FollowerLog {
         self.owe(request, OwedAnswer::Matched);
     }
 
-    /// No replica has a good copy of the record at `offset`. If the leader has trimmed it, this stream is trimmed as
-    /// far too, and the new base is returned. Otherwise it would stay damaged until its own retention got there, which
-    /// may be never, and only a leader can accept a loss.
-    pub fn on_lost(&mut self, offset: u64) -> Option<u64> {
-        let base = self.released_below().min(self.at.durable_tail);
-        let is_writable = self.health == LogHealth::Open && self.resync.is_none();
-        if !is_writable || !(self.at.base..base).contains(&offset) {
+    /// No replica has a good copy of the `lost` records. Trims this stream past those that the leader has trimmed, and
+    /// returns the new base. Otherwise it would stay damaged until its own retention got there, which may be never, and
+    /// only a leader can accept a loss. The sound records after them stay, in case the leader has trimmed too much.
+    pub fn on_lost(&mut self, lost: &Offsets) -> Option<u64> {
+        if self.health != LogHealth::Open || self.resync.is_some() {
             return None;
         }
+        let trimmable = self.at.base..self.released_below().min(self.at.durable_tail);
+        let base = lost.within(trimmable).last()?.end;
         let generation = self.at.accepted;
         self.start(DiskWork::RaiseBase { generation, base });
         Some(base)

@@ -1,5 +1,7 @@
 //! Tests of how a follower handles resends, leader changes, trims, rebuilds and disk failures.
 
+use storage_uring::offsets::Offsets;
+
 use super::super::*;
 use super::support::*;
 use crate::machines::replication::types::ReplicateBody;
@@ -155,13 +157,18 @@ fn a_replica_trims_no_records_that_it_has_not_matched() {
 #[test]
 fn a_stream_trims_lost_records_only_as_far_as_its_leader_has() {
     let mut f = holding(50);
-    assert_eq!(f.machine.on_lost(5), None, "the leader may accept the loss");
+    let early = Offsets::from_iter([2..3, 5..7, 40..41]);
+    assert_eq!(f.machine.on_lost(&early), None, "the leader holds them");
     assert_eq!(f.trim(1, 30), ok(50));
-    assert_eq!(f.machine.on_lost(30), None);
-    assert_eq!(f.machine.on_lost(5), Some(30));
+    assert_eq!(f.machine.on_lost(&early), Some(7));
+    f.pump();
+    assert_eq!(f.synced.bytes(), names("a", 7..50));
+    assert_eq!(f.machine.on_lost(&early), None);
+    let across = Offsets::from_iter([20..35, 40..41]);
+    assert_eq!(f.machine.on_lost(&across), Some(30));
     f.pump();
     assert_eq!(f.synced.bytes(), names("a", 30..50));
-    assert_eq!(f.machine.on_lost(5), None);
+    assert_eq!(f.machine.on_lost(&across), None);
     assert_eq!(f.records(1, 50, &["a50"]), ok(51));
 }
 
