@@ -32,7 +32,7 @@ impl Default for BackoffLimits {
             base: Duration::from_millis(50),
             max: Duration::from_secs(5),
             refused_base: Duration::from_secs(15),
-            refused_max: Duration::from_secs(300),
+            refused_max: Duration::from_secs(30),
             stable_after: Duration::from_secs(5),
         }
     }
@@ -165,10 +165,8 @@ mod tests {
             let waits = delays(Severity::Refused, seed, 8);
             assert!(waits[0] >= Duration::from_millis(7_500));
             assert!(waits[0] <= Duration::from_secs(15));
-            assert!(waits[7] >= Duration::from_secs(150));
-            assert!(waits[7] <= Duration::from_secs(300));
-            let first_minute: Duration = waits[..3].iter().sum();
-            assert!(first_minute > Duration::from_secs(50), "few dials a minute");
+            assert!(waits[7] >= Duration::from_secs(15));
+            assert!(waits[7] <= Duration::from_secs(30));
         }
     }
 

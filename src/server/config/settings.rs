@@ -288,7 +288,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(PEERS, "peer-backoff-max-ms", Whole(10, 10 * MINUTE_MS), Default("5000"),
         "Longest wait before dialling again, in ms"),
     setting(PEERS, "peer-refused-backoff-ms", Whole(1_000, 60 * MINUTE_MS), Default("15000"),
-        "First wait after a certificate or name was refused, in ms; doubles up to 5 minutes, with jitter"),
+        "First wait after a certificate or name was refused, in ms; doubles up to 30 s, with jitter"),
     setting(PEERS, "peer-receive-window-bytes", Whole(64 * KIB, GIB), Default("71303168"),
         "QUIC receive window of a peer's stream; at least the largest frame"),
     setting(PEERS, "peer-connection-window-bytes", Whole(64 * KIB, 2 * GIB), Default("142606336"),
