@@ -110,7 +110,7 @@ pub fn of_refused(refused: &Refused) -> Refusal {
             }
             NotSentCause::Unencodable => Refusal::new(
                 ErrorCode::LimitExceeded,
-                "a name or key is too long to be forwarded",
+                "a name or key of more than 512 bytes cannot be forwarded; shorten it, or send the request to the shard's leader",
             ),
         },
         Refused::RedirectLoop(_) | Refused::RedirectsExhausted(_) => {
