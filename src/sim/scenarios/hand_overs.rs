@@ -8,6 +8,7 @@ use serde_json::{json, Value};
 
 use super::script::{Setup, CACHE};
 use crate::catalog::node_index;
+use crate::disk::SimLog;
 use crate::workload::unmarked_record;
 use crate::world::World;
 
@@ -16,6 +17,7 @@ scenarios! {
     a_returning_leader_loads_a_cache_first: Setup::etcd(3),
     a_successor_that_never_ends_its_load_takes_over: Setup::etcd(3),
     a_successor_without_memory_for_a_cache_takes_over: Setup::etcd(3),
+    a_successor_that_is_rebuilt_to_a_lower_base_serves_every_key: Setup::etcd(3),
     a_stop_waits_briefly_for_a_load: Setup::etcd(3),
     a_stop_abandons_a_load: Setup::etcd(3),
 }
@@ -43,12 +45,15 @@ impl World {
     fn fill_cache(&mut self, keys: u64) {
         self.boot_all();
         for key in 0..keys {
-            let value = Blob(unmarked_record(key, VALUE_BYTES));
-            let (answer, _) = self
-                .ask_cache(json!({"type": "cache_put", "key": key.to_string(), "value": value}));
-            assert!(matches!(answer, Answer::CacheOk(_)), "{answer:?}");
+            self.put_value(&key.to_string(), unmarked_record(key, VALUE_BYTES));
         }
         self.pass(1_000);
+    }
+
+    fn put_value(&mut self, key: &str, value: Bytes) {
+        let put = json!({"type": "cache_put", "key": key, "value": Blob(value)});
+        let (answer, _) = self.ask_cache(put);
+        assert!(matches!(answer, Answer::CacheOk(_)), "{answer:?}");
     }
 
     fn get_value(&mut self, key: &str) -> (Option<Bytes>, u64) {
@@ -99,7 +104,7 @@ fn a_successor_loads_a_cache_before_it_takes_over(world: &mut World) {
     );
     // This reaches the successor after it has read the key's first value.
     let changed = unmarked_record(LARGE, 100);
-    world.ask_cache(json!({"type": "cache_put", "key": "0", "value": Blob(changed.clone())}));
+    world.put_value("0", changed.clone());
     let began_us = world.env.now_us;
     world.check_cache_stays_available();
     let took_ms = (world.env.now_us - began_us) / 1000;
@@ -149,6 +154,47 @@ fn a_successor_without_memory_for_a_cache_takes_over(world: &mut World) {
     world.env.set_intent(0, Intent::Draining);
     let has_moved = world.within(5_000, |world| world.leader(CACHE) != 0);
     assert!(has_moved, "a successor loads more than it has memory for");
+}
+
+/// Broker 0 has compacted records that its next leader never had, and is named as the successor before it is rebuilt.
+fn a_successor_that_is_rebuilt_to_a_lower_base_serves_every_key(world: &mut World) {
+    world.fill_cache(2);
+    world.kill(1);
+    world.pass(15_000);
+    for round in 0..10 {
+        world.put_value("0", unmarked_record(100 + round, VALUE_BYTES));
+    }
+    world.until(|world| world.log(0, SimLog::Cache).base > 2);
+    world.pass(2_000);
+    let old_end = world.log(0, SimLog::Cache).tail();
+    for node in [0, 2] {
+        world.kill(node);
+    }
+    world.promote_with_loss(CACHE, 1);
+    for node in [1, 2] {
+        world.boot(node);
+    }
+    world.pass(15_000);
+    for key in 2..old_end + 2 {
+        world.put_value(&key.to_string(), unmarked_record(key, VALUE_BYTES));
+    }
+    world.boot(0);
+    world.pass(200);
+    world.env.set_goal(CACHE, &[0, 1, 2], true);
+    world.until(|world| world.cache_successor() == Some(0));
+    assert!(
+        world.log(0, SimLog::Cache).base > 2,
+        "it is rebuilt already"
+    );
+    let has_moved = world.within(60_000, |world| {
+        world.leader(CACHE) == 0 && world.leads_openly(CACHE)
+    });
+    assert!(has_moved, "I40: the hand-over does not end");
+    for key in 0..old_end + 2 {
+        let (value, _) = world.get_value(&key.to_string());
+        let is_kept = value == Some(unmarked_record(key, VALUE_BYTES));
+        assert!(is_kept, "I44: key {key} is lost");
+    }
 }
 
 fn a_stop_waits_briefly_for_a_load(world: &mut World) {

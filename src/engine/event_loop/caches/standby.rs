@@ -40,6 +40,8 @@ pub(super) struct Standby {
     replica: ReplicaLogKey,
     log: LogRef,
     generation: Generation,
+    /// The offset at which its index began.
+    first_offset: u64,
     /// `None` once it is abandoned.
     cache: Option<Cache>,
     began_at: Instant,
@@ -129,6 +131,7 @@ impl Caches {
                 replica,
                 log,
                 generation,
+                first_offset: cx.storage.base(log),
                 cache: Some(Cache::new(cx, shard, kind, log)),
                 began_at: cx.now,
                 reading: None,
@@ -215,6 +218,7 @@ impl Caches {
             Ok(batch) => standby.replay(clip(batch, end)),
             // Compaction has overtaken the load, and has appended the live values again.
             Err(ReadError::Trimmed { base, .. }) => {
+                standby.first_offset = base;
                 if let Some(cache) = &mut standby.cache {
                     let overtaken = std::mem::replace(&mut cache.index, LogIndex::new(key.1, base));
                     self.discarded.push(overtaken);
@@ -271,12 +275,14 @@ impl Caches {
         let Some(standby) = self.standbys.remove(key) else {
             return;
         };
-        let has_taken_over = standby.has_taken_over(cx);
+        // A rebuild may have started the log lower, with records that the standby has never read.
+        let is_whole = standby.first_offset <= cx.storage.base(standby.log);
+        let is_usable = is_whole && standby.has_taken_over(cx);
         let Some(cache) = standby.cache else {
             return;
         };
         // An ordinary load reports a fault, and closes the shard for it.
-        if !has_taken_over || self.by_key.contains_key(key) || cache.index.fault().is_some() {
+        if !is_usable || self.by_key.contains_key(key) || cache.index.fault().is_some() {
             return self.discard(cache);
         }
         self.by_key.insert(key.clone(), standby.log);
