@@ -4,6 +4,7 @@
 //! Only a record that has not failed yet can tell which, and its first attempt makes no dead letter. So the worker goes
 //! on with such records, and slows down only its retries, which are what would bury a backlog.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::claims::Job;
@@ -35,11 +36,11 @@ pub(super) struct Breaker {
     /// Zero turns the breaker off.
     longest_pause: Duration,
     has_succeeded: bool,
-    /// The append time of the newest record that this worker has run.
-    newest_us: u64,
-    /// `newest_us` at the last success, if that was a first attempt. A record up to this time that fails again is taken
+    /// The highest offset that this worker has run, by shard. Append times would not do: a whole batch shares one.
+    newest: BTreeMap<u32, u64>,
+    /// `newest` at the last success, if that was a first attempt. A record up to there that fails again is taken
     /// to be bad, since the command has worked for another. A successful retry shows that records fail without being bad.
-    overtaken_us: Option<u64>,
+    overtaken: BTreeMap<u32, u64>,
     /// The shard and offset of records that have failed since the last success, and are not taken to be bad.
     suspects: Vec<(u32, u64)>,
     open_since: Option<Instant>,
@@ -50,8 +51,8 @@ impl Breaker {
         Self {
             longest_pause,
             has_succeeded: false,
-            newest_us: 0,
-            overtaken_us: None,
+            newest: BTreeMap::new(),
+            overtaken: BTreeMap::new(),
             suspects: Vec::new(),
             open_since: None,
         }
@@ -68,14 +69,18 @@ impl Breaker {
 
     pub(super) fn on_success(&mut self, job: &Job) {
         self.has_succeeded = true;
-        self.newest_us = self.newest_us.max(job.record.time_us);
-        self.overtaken_us = (job.attempts == 1).then_some(self.newest_us);
+        self.note_run(job);
+        if job.attempts == 1 {
+            self.overtaken.clone_from(&self.newest);
+        } else {
+            self.overtaken.clear();
+        }
         self.suspects.clear();
         self.open_since = None;
     }
 
     pub(super) fn on_failure(&mut self, now: Instant, job: &Job) -> Verdict {
-        self.newest_us = self.newest_us.max(job.record.time_us);
+        self.note_run(job);
         let record = (job.record.shard, job.record.offset);
         let is_evidence = !self.is_bad(job) && !self.suspects.contains(&record);
         if is_evidence && !self.is_open() && !self.longest_pause.is_zero() {
@@ -96,8 +101,13 @@ impl Breaker {
     }
 
     fn is_bad(&self, failed: &Job) -> bool {
-        let is_overtaken = |time_us| failed.record.time_us <= time_us;
-        failed.attempts > 1 && self.overtaken_us.is_some_and(is_overtaken)
+        let overtaken = self.overtaken.get(&failed.record.shard);
+        failed.attempts > 1 && overtaken.is_some_and(|newest| failed.record.offset <= *newest)
+    }
+
+    fn note_run(&mut self, job: &Job) {
+        let newest = self.newest.entry(job.record.shard).or_default();
+        *newest = job.record.offset.max(*newest);
     }
 }
 
@@ -254,6 +264,30 @@ mod tests {
             !seconds(2..300).contains(&time) && !seconds(360..1200).contains(&time)
         });
         assert!(report.dead.is_empty(), "{report:?}");
+    }
+
+    /// Other members have made the first attempts, so this one meets the outage only in retries.
+    #[test]
+    fn a_success_says_nothing_of_records_that_only_share_or_precede_its_time() {
+        let now = Instant::now();
+        let job = |shard, offset, time_us, attempts| Job {
+            record: Record {
+                shard,
+                offset,
+                time_us,
+                payload: "job".into(),
+            },
+            attempts,
+            claimed_at: now,
+        };
+        for (shard, time_us) in [(0, 7), (1, 1)] {
+            let mut breaker = Breaker::new(SCENE.longest_pause);
+            breaker.on_success(&job(0, 0, 7, 1));
+            for offset in 1..=3 {
+                breaker.on_failure(now, &job(shard, offset, time_us, 2));
+            }
+            assert!(breaker.is_open(), "shard {shard}");
+        }
     }
 
     #[test]
