@@ -258,10 +258,11 @@ fn datagrams_sent_for(requests: &[usize], is_answered: bool) -> [u64; 2] {
 fn small_requests_are_acknowledged_with_their_answer_or_after_a_short_delay() {
     assert_eq!(datagrams_sent_for(&[700; 6], true), [0, 1]);
     assert_eq!(datagrams_sent_for(&[700; 6], false), [0, 1]);
+    // Above QUIC's smallest MTU, but below that of the path.
+    assert_eq!(datagrams_sent_for(&[1300; 4], true), [0, 1]);
 }
 
 #[test]
 fn a_sender_that_may_be_short_of_window_is_acknowledged_at_once() {
-    assert_eq!(datagrams_sent_for(&[700, 1300], false), [1, 1]);
     assert_eq!(datagrams_sent_for(&[700; 12], false), [1, 1]);
 }

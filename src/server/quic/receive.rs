@@ -24,7 +24,7 @@ pub(super) const BULK_BATCHES_PER_TURN: usize = 4;
 /// A batch of this size is part of a bulk transfer.
 const BULK_BYTES: usize = 32 << 10;
 /// A packet of this size, QUIC's minimum MTU, suggests a bulk sender. Smaller packets get no ECN marks.
-pub(super) const FULL_PACKET_BYTES: usize = 1200;
+const FULL_PACKET_BYTES: usize = 1200;
 
 impl Pump {
     pub(super) fn receive(&mut self, index: usize, now: Instant) -> bool {
@@ -155,7 +155,7 @@ impl Pump {
                 let index = ep.by_handle[handle.0];
                 if let Some(conn) = self.conns.at(index) {
                     conn.proto.handle_event(event);
-                    conn.ack.on_received(bytes);
+                    conn.ack.on_received(bytes, conn.proto.current_mtu());
                     touch(conn, &mut self.touched);
                 }
             }
