@@ -250,7 +250,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(STORAGE, "recent-bytes", Whole(0, 64 * GIB), Default("67108864"),
         "Bytes of recent records a core keeps in memory for readers"),
     setting(STORAGE, "reserve-bytes", Whole(0, 1 << 40), Default("268435456"),
-        "Free space kept on the data file system; below it writes are refused until there is more. At least segment-bytes. The default grows to segment-bytes times the cores if that is more"),
+        "Free space kept on the data file system; below it, writes are refused once the prewritten segments are used up. At least segment-bytes. The default grows to segment-bytes times the cores if that is more"),
     setting(STORAGE, "regroup-after-s", Whole(0, 30 * 86_400), Default("60"),
         "Age in s at which a segment with small records of many shards is written once more, grouped by shard, so that one shard is cheap to read; 0: never"),
     setting(STORAGE, "retention-bytes", Whole(0, limits::MAX_RETENTION_BYTES), Default("0"),
