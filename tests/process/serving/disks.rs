@@ -101,7 +101,7 @@ async fn one_disk_becomes_two_and_one_is_replaced() {
     drop(broker);
     host.expect(&mut host.serve("a b"), 2, "log spread");
     host.log("spread b a --dry-run", 0, "core 1: move from");
-    host.log("spread b a --dry-run", 0, "/b; below reserve-bytes");
+    host.log("spread b a --dry-run", 0, "/b gets ");
     // A dangling symlink cannot be copied, so `log spread` stops partway through moving core 1's directory to `b`.
     host.shell("test ! -e b/disks; ln -s nowhere a/core-log/1/x");
     host.log("spread a b --yes", 1, "core-log/1/x");

@@ -100,9 +100,10 @@ impl Disks {
             }
             if needed > 0 {
                 lines.push(format!(
-                    "leave {} free in {}; below reserve-bytes the broker refuses publishes",
-                    ByteSize(free - needed),
-                    dir.display()
+                    "{} gets {} and keeps {} free; the broker needs more than reserve-bytes free",
+                    dir.display(),
+                    ByteSize(needed),
+                    ByteSize(free - needed)
                 ));
             }
         }
