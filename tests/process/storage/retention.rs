@@ -145,6 +145,9 @@ async fn a_replica_below_the_leaders_base_is_rebuilt() {
     brokers.wait_metric(0, "felix_storage_segments_freed_total", 2.0);
     brokers.start_node(1);
     brokers.wait_metric(1, "felix_follower_rebuilds_total", 1.0);
+    let log = brokers.wait_log(0, "needs_bootstrap");
+    let mut halts = log.lines().filter(|line| line.contains("needs_bootstrap"));
+    assert!(halts.all(|line| line.contains("WARN")), "{log}");
     wait_level(&brokers, 0, LOG, MANY).await;
     brokers.cluster.stop().unwrap_or_else(|e| panic!("{e}"));
     let (base, records) = replica_of(&brokers, 0);

@@ -81,7 +81,15 @@ impl LedShard {
                 if !halt_lines.is_due(node(follower), reason, cx.now) {
                     return;
                 }
-                tracing::error!(%shard, log = log_word(log), follower = node(follower), reason = reason.name(), remedy = self.remedy(reason), "a replica is halted");
+                let log = log_word(log);
+                let follower = node(follower);
+                let remedy = self.remedy(reason);
+                if reason == HaltReason::NeedsBootstrap {
+                    // Routine after any absence in which the leader has trimmed, and a rebuild ends it.
+                    tracing::warn!(%shard, log, follower, reason = reason.name(), remedy, "a replica is halted");
+                } else {
+                    tracing::error!(%shard, log, follower, reason = reason.name(), remedy, "a replica is halted");
+                }
             }
             ShardEvent::Paused {
                 follower,
