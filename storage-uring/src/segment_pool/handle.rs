@@ -134,7 +134,7 @@ pub struct PoolGauges {
     pub is_waited_for: AtomicBool,
     /// Whether the core needs a reserve segment.
     pub(crate) needs_reserve: AtomicBool,
-    /// How many segments the core has received. While one is on its way, `needs_reserve` is outdated.
+    /// How many segments the core has received. `needs_reserve` is stale until that equals `segments_made`.
     pub(crate) segments_received: AtomicU64,
     /// The bytes at the start of the newest reserve segment that have their blocks already.
     pub(crate) reserve_allocated_bytes: AtomicU64,

@@ -91,7 +91,7 @@ fn a_freed_file_is_reused_as_it_is_and_no_new_one_is_made_ahead() {
 
 /// With two segments ready a core requests no more, and so would never learn that the disk has space again.
 #[test]
-fn a_need_that_a_segment_on_its_way_meets_gets_no_second_reserve_segment() {
+fn no_second_reserve_segment_is_made_before_the_core_has_received_the_first() {
     let Sealed {
         mut worker,
         _queues: (_requests, events, _fingerprints),
@@ -108,7 +108,7 @@ fn a_need_that_a_segment_on_its_way_meets_gets_no_second_reserve_segment() {
     };
     assert_eq!(segments_after_a_round(), 1);
     gauges.needs_reserve.store(true, Ordering::Relaxed);
-    assert_eq!(segments_after_a_round(), 1, "the first is on its way");
+    assert_eq!(segments_after_a_round(), 1, "not yet received");
     for event in events.try_iter() {
         gauges.note_received(&event);
     }
