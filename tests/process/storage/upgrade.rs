@@ -72,6 +72,11 @@ const CLAIMED: Archive = Archive {
     has_trimmed_stream: true,
     has_unfinished_jobs: true,
 };
+const WITH_SPARES: Archive = Archive {
+    file: "data-4429caa-etcd-backup-trim-reused-claims.tar.xz",
+    cluster_id: "b55b144c474e2c93",
+    ..CLAIMED
+};
 
 /// Unpacks `members` of an archive, or all of it if none are named.
 fn untar(archive: &str, to: &Path, members: &[&str]) {
@@ -409,6 +414,13 @@ async fn a_released_cluster_with_a_dead_letter_and_claims_opens_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_cluster_with_spare_files_opens_whole() {
+    if has_etcd() {
+        check_cluster_on_etcd(&WITH_SPARES, 2).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_backup_is_restored_whole() {
     check_restore(&REGROUPED).await;
 }
@@ -426,6 +438,11 @@ async fn a_released_backup_made_after_a_removal_is_restored_whole() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_backup_with_a_dead_letter_is_restored_whole() {
     check_restore(&CLAIMED).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_of_release_0_6_is_restored_whole() {
+    check_restore(&WITH_SPARES).await;
 }
 
 async fn check_restore(archive: &Archive) {
