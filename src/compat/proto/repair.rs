@@ -4,7 +4,9 @@
 
 use std::ops::Range;
 
-pub use felix_uring_protocol::machines::repair::*;
+pub use felix_uring_protocol::machines::repair::{
+    judge_end, placeholders, same_below, EndVerdict, Role, Step, Supply,
+};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
