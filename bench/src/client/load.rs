@@ -35,10 +35,13 @@ use crate::verify::Ledger;
 
 /// The interval at which timeouts and reconnects are checked.
 pub(super) const TICK: Duration = Duration::from_millis(10);
-/// Every connection has to be up within this time at the start.
+/// The most connections to one target that a thread sets up at once. Thousands of handshakes in one burst overflow the
+/// sockets' buffers, and time out together. The limit is per target, so that a dead broker delays no dial to the others.
+const MAX_DIALLING: usize = 32;
+/// The start fails if connections are missing, and none has been added for this long.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// A later round on a running cluster waits this long for its connections, and then starts without the rest. It is
-/// shorter than the gap between two rounds of `--start-at`.
+/// A later round on a running cluster waits this long for a further connection, and then starts without the rest.
+/// It is shorter than the gap between two rounds of `--start-at`.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a load with a tap passes on its outcomes. Rare, because copying them delays the batches that are due.
 const CHECKPOINT_PERIOD: Duration = Duration::from_secs(60);
@@ -112,6 +115,9 @@ pub(super) struct Load {
     pub(super) cores: Arc<Cores>,
     sockets: Vec<libc::pollfd>,
     is_connected: bool,
+    /// The most connections that have been ready at once before the start, and when their number last grew.
+    most_ready: usize,
+    most_ready_at: Instant,
     published: [u64; 3],
     checkpoint_at: Instant,
     network_sampled_ns: u64,
@@ -168,6 +174,8 @@ impl Load {
             cores,
             sockets,
             is_connected: false,
+            most_ready: 0,
+            most_ready_at: Instant::now(),
             published: [0; 3],
             checkpoint_at: Instant::now() + CHECKPOINT_PERIOD,
             network_sampled_ns: 0,
@@ -340,7 +348,22 @@ impl Load {
             self.sample_network(now);
             return Ok(());
         }
-        let has_waited = self.progress.is_continuation && now > self.born + CONTINUE_TIMEOUT;
+        self.check_start(now)
+    }
+
+    /// Tells the other cores once all connections are ready, or fails if they have stopped coming up.
+    fn check_start(&mut self, now: Instant) -> Result<(), LoadError> {
+        let ready = self
+            .conns
+            .iter()
+            .filter(|conn| conn.phase == Phase::Ready)
+            .count();
+        if ready > self.most_ready {
+            self.most_ready = ready;
+            self.most_ready_at = now;
+        }
+        let stalled_for = now.saturating_duration_since(self.most_ready_at);
+        let has_waited = self.progress.is_continuation && stalled_for > CONTINUE_TIMEOUT;
         let late = self.conns.iter().find(|c| c.phase != Phase::Ready);
         let late = late.filter(|_| !has_waited);
         match late {
@@ -350,7 +373,7 @@ impl Load {
                 self.cores
                     .on_connected(self.progress.not_before.map_or(now, |at| at.max(now)));
             }
-            Some(conn) if now > self.born + START_TIMEOUT => {
+            Some(conn) if stalled_for > START_TIMEOUT => {
                 let reason = conn.last_end.clone();
                 return Err(LoadError::Unreachable {
                     addr: self.spec.targets[conn.target].addr,
@@ -385,12 +408,24 @@ impl Load {
         if self.started.is_some() && self.schedule.is_over(now_ns) {
             return Ok(());
         }
+        let mut dialling = vec![0; self.spec.targets.len()];
+        for conn in self
+            .conns
+            .iter()
+            .filter(|conn| conn.phase == Phase::Starting)
+        {
+            dialling[conn.target] += 1;
+        }
         for index in 0..self.conns.len() {
             let conn = &mut self.conns[index];
             match conn.phase {
                 Phase::Down { dial_at_ns } if dial_at_ns <= now_ns => {}
                 Phase::Down { .. } | Phase::Starting | Phase::Ready | Phase::Leaving => continue,
             }
+            if dialling[conn.target] == MAX_DIALLING {
+                continue;
+            }
+            dialling[conn.target] += 1;
             let addr = self.spec.targets[conn.target].addr;
             let id = self
                 .pump

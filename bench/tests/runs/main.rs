@@ -1,6 +1,7 @@
 //! End-to-end runs of `felix-bench`: the clusters it starts, its reports and its errors.
 
 mod cache;
+mod connections;
 mod disturbed;
 mod forward;
 mod group;
