@@ -47,7 +47,8 @@ pub(crate) fn run_load_on(
             cpu,
             ..part_of(spec, index, count)
         };
-        run_core(part, cores.clone(), progress.clone(), stop.clone())
+        let first = first_connection(spec, index, count);
+        run_core(part, first, cores.clone(), progress.clone(), stop.clone())
             .inspect_err(|_| stop.store(true, Ordering::Relaxed))
     };
     std::thread::scope(|scope| {
@@ -67,8 +68,13 @@ pub(crate) fn run_load_on(
     })
 }
 
+/// The number of the first connection of core `index` among `count` cores.
+fn first_connection(spec: &LoadSpec, index: usize, count: usize) -> usize {
+    index * spec.connections / count
+}
+
 fn part_of(spec: &LoadSpec, index: usize, count: usize) -> LoadSpec {
-    let [first, end] = [index, index + 1].map(|n| n * spec.connections / count);
+    let [first, end] = [index, index + 1].map(|core| first_connection(spec, core, count));
     let mut part = spec.clone();
     part.connections = end - first;
     part.targets.rotate_left(first % spec.targets.len());

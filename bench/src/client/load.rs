@@ -52,11 +52,12 @@ pub fn run_load(
     progress: Arc<Progress>,
     stop: Arc<AtomicBool>,
 ) -> Result<LoadReport, LoadError> {
-    run_core(spec, Cores::new(1), progress, stop)
+    run_core(spec, 0, Cores::new(1), progress, stop)
 }
 
 pub(super) fn run_core(
     spec: LoadSpec,
+    first_connection: usize,
     cores: Arc<Cores>,
     progress: Arc<Progress>,
     stop: Arc<AtomicBool>,
@@ -64,7 +65,7 @@ pub(super) fn run_core(
     on_core("load", spec.cpu, async move || {
         spec.share.apply().map_err(LoadError::setup)?;
         sys::use_exact_timeouts();
-        Load::new(spec, cores, progress)?.run(&stop)
+        Load::new(spec, first_connection, cores, progress)?.run(&stop)
     })
 }
 
@@ -101,6 +102,8 @@ pub(super) struct Load {
     pub(super) pump: Pump,
     pub(super) dial: quinn_proto::ClientConfig,
     pub(super) conns: Vec<Conn>,
+    /// The number of `conns[0]` among the connections of all cores.
+    pub(super) first_connection: usize,
     pub(super) by_id: HashMap<ConnId, usize>,
     pub(super) free: VecDeque<Slot>,
     pub(super) retries: VecDeque<Retry>,
@@ -139,7 +142,12 @@ pub(super) struct Load {
 }
 
 impl Load {
-    fn new(spec: LoadSpec, cores: Arc<Cores>, progress: Arc<Progress>) -> Result<Self, LoadError> {
+    fn new(
+        spec: LoadSpec,
+        first_connection: usize,
+        cores: Arc<Cores>,
+        progress: Arc<Progress>,
+    ) -> Result<Self, LoadError> {
         let is_v4 = |socket: usize| spec.targets[socket % spec.targets.len()].addr.is_ipv4();
         let mut sockets = spec.sockets.clamp(1, spec.connections.max(1));
         if (1..spec.targets.len()).any(|target| is_v4(target) != is_v4(0)) {
@@ -164,6 +172,7 @@ impl Load {
             pump,
             dial,
             conns,
+            first_connection,
             by_id: HashMap::new(),
             free: VecDeque::new(),
             retries: VecDeque::new(),

@@ -2,6 +2,7 @@
 
 mod alternation;
 mod connection;
+mod connection_tokens;
 mod consumer;
 mod cores;
 mod encode;
@@ -24,6 +25,7 @@ pub use {
 };
 
 pub(crate) use alternation::Seat;
+pub(crate) use connection_tokens::ConnectionTokens;
 pub(crate) use consumer::{Consumer, ShardRead, Source, Subscription};
 pub(crate) use cores::run_load_on;
 pub(crate) use gaps::Gaps;

@@ -61,14 +61,11 @@ impl Load {
     /// The protocol with the token of the connection `index`.
     fn protocol_of(&self, index: usize) -> Protocol {
         let mut protocol = self.spec.protocol.clone();
-        // The load's cores have consecutive first writers.
-        let number = index * self.cores.count as usize + self.spec.first_writer as usize;
-        let tokens = &self.progress.tokens;
         if let Protocol::Felix(names) | Protocol::Idempotent(names) = &mut protocol {
-            if !tokens.is_empty() {
-                names.token.clone_from(&tokens[number % tokens.len()]);
-            }
-            if let Some(token) = self.progress.token_file.as_ref().and_then(TokenFile::read) {
+            if let Some(tokens) = &self.progress.tokens {
+                names.token = tokens.of(self.first_connection + index);
+            } else if let Some(token) = self.progress.token_file.as_ref().and_then(TokenFile::read)
+            {
                 names.token = token;
             }
         }

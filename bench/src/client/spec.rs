@@ -10,6 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::alternation::Seat;
+use super::connection_tokens::ConnectionTokens;
 use super::gaps::Gaps;
 use super::keys::KeyArgs;
 use super::protocol::Protocol;
@@ -192,8 +193,8 @@ pub struct Progress {
     pub(super) not_before: Option<Instant>,
     /// Without them each QUIC stream takes the shards in order, so that a pause of any shard shows at once.
     pub(super) keys: Option<KeyArgs>,
-    pub(super) tokens: Vec<String>,
-    /// Each new connection takes its token from here.
+    pub(super) tokens: Option<Arc<ConnectionTokens>>,
+    /// Without `tokens`, each new connection takes its token from here.
     pub(super) token_file: Option<TokenFile>,
     /// The load goes on with a run that has results to lose, so a broker that is down or refuses it does not end it.
     pub(super) is_continuation: bool,
@@ -227,7 +228,7 @@ impl Progress {
     }
 
     /// The connections act as independent clients: they draw their keys, and each takes one of `tokens`, if there are any.
-    pub(crate) fn of_clients(self, keys: KeyArgs, tokens: Vec<String>) -> Self {
+    pub(crate) fn of_clients(self, keys: KeyArgs, tokens: Option<Arc<ConnectionTokens>>) -> Self {
         Self {
             keys: Some(keys),
             tokens,

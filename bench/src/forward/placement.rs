@@ -36,6 +36,9 @@ pub(crate) struct Launch {
     /// Send the publishes of every shard to every address, whether or not it owns the shard
     #[arg(long, requires = "addr", conflicts_with = "direct")]
     pub mixed: bool,
+    /// A file with a token on each line, one for each connection that publishes; --token serves the rest
+    #[arg(long, value_name = "FILE", requires = "addr")]
+    pub connection_tokens: Option<PathBuf>,
     /// Start at this time, in seconds since 1970 or as in RFC 3339, together with tools on other hosts; see `merge`
     #[arg(long, value_name = "TIME", requires = "addr", value_parser = crate::merge::parse_time)]
     pub start_at: Option<SystemTime>,

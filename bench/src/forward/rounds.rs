@@ -19,7 +19,8 @@ use super::replay::{self, Replay};
 use super::result::{latency, run_result};
 use super::sustained::Monitor;
 use crate::client::{
-    trust, LoadError, LoadReport, LoadSpec, Progress, Protocol, Tap, Target, TokenFile,
+    trust, ConnectionTokens, LoadError, LoadReport, LoadSpec, Progress, Protocol, Tap, Target,
+    TokenFile,
 };
 use crate::interrupt;
 use crate::merge::{Mergeable, RoundDetail, ROUND_GAP};
@@ -60,6 +61,8 @@ pub(super) struct Rounds<'a> {
     /// Where the load on a running cluster reports to.
     tap: Option<Arc<Tap>>,
     token_file: Option<TokenFile>,
+    /// The tokens of `--connection-tokens`.
+    tokens: Option<Arc<ConnectionTokens>>,
     /// Watches a run with retention on a cluster that this tool started.
     pub monitor: Option<Monitor<'a>>,
 }
@@ -112,14 +115,21 @@ impl<'a> Rounds<'a> {
             next_writer: 0,
             tap: None,
             token_file: None,
+            tokens: None,
             monitor: is_watched.then(|| Monitor::new(args, placed, run)),
         })
     }
 
     /// Makes the rounds outlast brokers that come and go.
-    pub(super) fn on_running_cluster(&mut self, tap: Arc<Tap>, token_file: Option<TokenFile>) {
+    pub(super) fn on_running_cluster(
+        &mut self,
+        tap: Arc<Tap>,
+        token_file: Option<TokenFile>,
+        tokens: Option<Arc<ConnectionTokens>>,
+    ) {
         self.tap = Some(tap);
         self.token_file = token_file;
+        self.tokens = tokens;
     }
 
     /// The id that the run's records carry.
@@ -236,10 +246,12 @@ impl<'a> Rounds<'a> {
         spec.first_writer = self.next_writer;
         let tap = self.monitor.as_mut().map(|it| it.start_round(destination));
         let tap = tap.transpose().map_err(setup)?;
-        let clients = spec.connections.next_multiple_of(self.placed.load.len());
-        let tokens = destination.distinct_tokens(clients).map_err(setup)?;
+        let minted = destination
+            .distinct_tokens(spec.connections)
+            .map_err(setup)?;
+        let minted = ConnectionTokens::fixed(minted).map(Arc::new);
         let mut progress = Progress::with_tap(tap.or(self.tap.clone()))
-            .of_clients(self.placed.keys, tokens)
+            .of_clients(self.placed.keys, minted.or(self.tokens.clone()))
             .alternating(self.placed.seat.clone());
         let is_ours = destination.own.is_some();
         if !is_ours {

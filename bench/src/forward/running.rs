@@ -12,7 +12,9 @@ use felix_uring_protocol::wire::client::messages::OwnedKind;
 
 use super::rounds::Rounds;
 use super::{complete, load_failed, Destination, ForwardArgs, Launch, Placement, Verify};
-use crate::client::{Consumer, ShardRead, Source, StreamShard, Subscription, Tap, TokenFile};
+use crate::client::{
+    ConnectionTokens, Consumer, ShardRead, Source, StreamShard, Subscription, Tap, TokenFile,
+};
 use crate::cpu::usable_cpus;
 use crate::interrupt;
 use crate::remote::{connected, Remote};
@@ -30,6 +32,7 @@ pub(crate) struct Running {
     args: ForwardArgs,
     placed: Placement,
     token_file: Option<TokenFile>,
+    tokens: Option<Arc<ConnectionTokens>>,
     /// The stream's replica count and consistency, if an admin port told them.
     replication: Option<(u64, String)>,
 }
@@ -54,11 +57,19 @@ impl Running {
             }
         }
         destination.targets = connected(&destination.targets, args.connections.into()).to_vec();
+        let read_tokens = |path| ConnectionTokens::read(path, args.connections.into());
+        let tokens = launch
+            .connection_tokens
+            .as_deref()
+            .map(read_tokens)
+            .transpose();
+        let tokens = tokens.map_err(|error| CommandError::usage(format!("{error:#}")))?;
         let replication = remote.replication();
         interrupt::watch()?;
         Ok(Self {
             placed: Placement::new(&args, launch, &usable_cpus()),
             token_file: launch.token_file.as_deref().and_then(TokenFile::renewable),
+            tokens: tokens.map(Arc::new),
             remote,
             destination,
             args,
@@ -79,7 +90,11 @@ impl Running {
         let shards = StreamShard::all(&args.stream, self.destination.shards);
         let tap = Arc::new(Tap::new(shards));
         let mut rounds = Rounds::new(args, &self.placed, None).map_err(failed)?;
-        rounds.on_running_cluster(Arc::clone(&tap), self.token_file.clone());
+        rounds.on_running_cluster(
+            Arc::clone(&tap),
+            self.token_file.clone(),
+            self.tokens.clone(),
+        );
         let verifier = match args.verify_mode() {
             Verify::None => None,
             Verify::Subscribe | Verify::Log => Some(self.start_verifier(rounds.id(), &tap)?),

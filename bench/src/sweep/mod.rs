@@ -110,6 +110,9 @@ pub(crate) struct SweepArgs {
     no_verify: bool,
     #[command(flatten)]
     pub remote: RemoteArgs,
+    /// A file with a token on each line, one for each connection that publishes; --token serves the rest
+    #[arg(long, value_name = "FILE", requires = "addr")]
+    connection_tokens: Option<PathBuf>,
     /// The command's `--token-file`.
     #[arg(skip)]
     pub token_file: Option<PathBuf>,

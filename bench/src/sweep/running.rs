@@ -282,6 +282,7 @@ fn connect(args: &SweepArgs) -> Result<Running, CommandError> {
         load_cores: args.load_cores,
         reaches_every_core: args.connections.is_none(),
         token_file: args.token_file.clone(),
+        connection_tokens: args.connection_tokens.clone(),
         ..Launch::default()
     };
     Running::connect(&load, &remote.addr[1..], &launch)
