@@ -59,9 +59,12 @@ PEER_SHAPES = {
     "batches": "the same to one shard",
     "keyed-8x64": "singles of 100 B, 512 in flight, 256 shards",
     "8x64": "the same to one shard",
+    "keyed-500x1": "singles, 500 clients with one in flight, 256 shards",
     "16x1": "singles, 16 clients with one in flight",
     "1x1": "singles, one client with one in flight",
 }
+# Its `--systems` beside plain Redis, with the headings of their columns.
+PEER_SYSTEMS = {"forwarded": "Forwarded", "direct": "Direct", "redis-tls": "Redis with TLS", "nats": "NATS"}
 
 
 class Runs:
@@ -173,7 +176,8 @@ def cost(runs: Runs) -> str:
 
 
 def peers_report(runs: Runs) -> Any:
-    arguments = f"--shapes {','.join(PEER_SHAPES)} --rounds {ROUNDS} --duration 1s --warmup 300ms"
+    systems = ",".join([*PEER_SYSTEMS, "redis"])
+    arguments = f"--shapes {','.join(PEER_SHAPES)} --systems {systems} --rounds {ROUNDS} --duration 1s --warmup 300ms"
     return runs.report("peers", f"peers {arguments} --plot {runs.plot('peers')}")
 
 
@@ -200,10 +204,10 @@ def peers(runs: Runs) -> str:
     results = peer_results(runs)
     runs.publish_plot("peers")
     rows = [
-        [PEER_SHAPES[name], *(spread(systems[system]["ratio_to_redis"]) for system in ("forwarded", "direct", "nats"))]
+        [PEER_SHAPES[name], *(spread(systems[system]["ratio_to_redis"]) for system in PEER_SYSTEMS)]
         for name, systems in results.items()
     ]
-    return table(["Rate as a multiple of Redis's", "Forwarded", "Direct", "NATS"], rows)
+    return table(["Rate as a multiple of Redis's", *PEER_SYSTEMS.values()], rows)
 
 
 def peer_details(runs: Runs) -> str:

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure, Result};
@@ -12,6 +12,7 @@ use bytes::{Buf, BytesMut};
 use super::protocol::{Incoming, Peer};
 use super::report::Sample;
 use super::server::Server;
+use super::tls::Session;
 use crate::client::{KeyArgs, ShardDraw};
 use crate::cpu::thread_cpu_seconds;
 use crate::forward::ForwardArgs;
@@ -25,19 +26,24 @@ const INPUT_BYTES: usize = 256 << 10;
 struct Connection {
     peer: Peer,
     socket: TcpStream,
+    tls: Option<Session>,
     input: Vec<u8>,
     filled: usize,
     output: BytesMut,
 }
 
 impl Connection {
-    fn open(peer: Peer, addr: SocketAddr, index: usize) -> Result<Self> {
-        let socket = TcpStream::connect(addr)?;
+    fn open(server: &Server, index: usize) -> Result<Self> {
+        let peer = server.peer;
+        let mut socket = TcpStream::connect(server.addr)?;
         socket.set_nodelay(true)?;
+        let handshake = |config| Session::connect(config, &mut socket);
+        let tls = server.tls.clone().map(handshake).transpose()?;
         socket.set_nonblocking(true)?;
         Ok(Self {
             peer,
             socket,
+            tls,
             input: vec![0; INPUT_BYTES],
             filled: 0,
             output: peer.hello(index).as_str().into(),
@@ -46,21 +52,29 @@ impl Connection {
 
     /// Writes as much as the socket accepts, and returns the events to poll for.
     fn flush(&mut self) -> Result<libc::pollfd> {
-        if !self.output.is_empty() {
+        if let Some(tls) = &mut self.tls {
+            tls.write(&mut self.socket, &self.output)?;
+            self.output.clear();
+        } else if !self.output.is_empty() {
             match self.socket.write(&self.output) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 written => self.output.advance(written?),
             }
         }
         let mut interest = sys::readable(&self.socket);
-        if !self.output.is_empty() {
+        if !self.output.is_empty() || self.tls.as_ref().is_some_and(Session::has_unsent) {
             interest.events |= libc::POLLOUT;
         }
         Ok(interest)
     }
 
     fn receive(&mut self, mut on_reply: impl FnMut(&[u8])) -> Result<()> {
-        match self.socket.read(&mut self.input[self.filled..]) {
+        let room = &mut self.input[self.filled..];
+        let read = match &mut self.tls {
+            Some(tls) => tls.read(&mut self.socket, room),
+            None => self.socket.read(room),
+        };
+        match read {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             Ok(0) => bail!("the server closed a connection"),
             read => self.filled += read?,
@@ -81,8 +95,9 @@ impl Connection {
 }
 
 /// Counts the records in the first `streams` streams. On NATS, this also creates any of them that are missing.
-pub(super) fn stored(peer: Peer, addr: SocketAddr, streams: u32, timeout: Duration) -> Result<u64> {
-    let mut conn = Connection::open(peer, addr, usize::MAX)?;
+pub(super) fn stored(server: &Server, streams: u32, timeout: Duration) -> Result<u64> {
+    let peer = server.peer;
+    let mut conn = Connection::open(server, usize::MAX)?;
     let mut length_of = |stream| {
         conn.output
             .extend_from_slice(peer.length_request(usize::MAX, stream).as_bytes());
@@ -116,11 +131,11 @@ pub(super) fn run(server: &Server, args: &ForwardArgs, keys: KeyArgs) -> Result<
         RecordMaker::new(random_u64(), args.payload_bytes as usize),
     );
     // Called only for its side effect: it creates the streams on NATS.
-    stored(server.peer, server.addr, args.shards, args.request_timeout)?;
+    stored(server, args.shards, args.request_timeout)?;
     let mut streams = ShardDraw::new(&Vec::from_iter(0..args.shards), keys, 0);
     let (mut writers, mut sockets) = (Vec::new(), Vec::new());
     for index in 0..args.connections.into() {
-        let mut conn = Connection::open(server.peer, server.addr, index)?;
+        let mut conn = Connection::open(server, index)?;
         sockets.push(conn.flush()?);
         let header = |stream| {
             server
@@ -193,7 +208,7 @@ pub(super) fn run(server: &Server, args: &ForwardArgs, keys: KeyArgs) -> Result<
         cpu = vec![cpu_at_start, cpu_now()];
         latency.absorb(&warmup);
     }
-    let stored = stored(server.peer, server.addr, args.shards, args.request_timeout)?;
+    let stored = stored(server, args.shards, args.request_timeout)?;
     ensure!(
         stored == acked,
         "{acked} records were acknowledged, but {stored} are stored"

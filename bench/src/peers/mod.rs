@@ -5,6 +5,7 @@ mod load;
 mod protocol;
 mod report;
 mod server;
+mod tls;
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -31,14 +32,17 @@ use server::Server;
 
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "Examples:\n  \
-    # Everything; redis-server and nats-server (2.10 or newer) must be on the PATH\n  \
+    # The usual comparison; redis-server and nats-server (2.10 or newer) must be on the PATH\n  \
     felix-bench peers --json peers.json --plot peers.svg\n\n  \
     # One question\n  \
     felix-bench peers --shapes 16x1 --systems direct,redis --rounds 3\n\n  \
+    # Many clients that wait for their answers, also beside a Redis that encrypts\n  \
+    felix-bench peers --shapes keyed-500x1 --systems direct,forwarded,redis,redis-tls\n\n  \
     # Consumer groups, against XREADGROUP and XACK\n  \
     felix-bench peers --shapes group-backlog,group-live --systems direct,redis\n\n\
     Each round starts each server afresh, with all its threads on one CPU and the load on another.\n\
-    Redis and NATS speak plain TCP and get a batch as pipelined appends; this broker uses TLS.\n\
+    This broker and redis-tls use TLS; redis and nats speak plain TCP.\n\
+    Redis and NATS get a batch as pipelined appends.\n\
     Their stream's length must equal what they acknowledged; this broker's records are read back.\n\
     If their latency exceeds a tenth of --duration, their whole turn counts, up to the last answer.")]
 pub(crate) struct PeersArgs {
@@ -46,7 +50,7 @@ pub(crate) struct PeersArgs {
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "1x1,16x1,8x64,batches,keyed-8x64,keyed-batches"
+        default_value = "1x1,16x1,8x64,batches,keyed-8x64,keyed-batches,keyed-500x1"
     )]
     shapes: Vec<LoadShape>,
     /// Servers
@@ -97,6 +101,9 @@ enum LoadShape {
     KeyedPipelined,
     /// As batches, each batch to a random one of 256 shards or streams
     KeyedBatches,
+    /// One 100 B record at a time on each of 500 connections, each to a random one of 256 shards or streams
+    #[value(name = "keyed-500x1")]
+    KeyedConcurrent,
     /// 16 workers of a group finish 200,000 records of 100 B, polled 32 at a time; only direct and redis
     GroupBacklog,
     /// As group-backlog, while the records are published
@@ -111,7 +118,7 @@ const GROUP_WORKLOAD: Workload = Workload {
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 enum System {
     /// One broker
     Direct,
@@ -119,6 +126,8 @@ enum System {
     Forwarded,
     /// Redis Streams with appendfsync always
     Redis,
+    /// As redis, with TLS 1.3; redis-server must be built with TLS
+    RedisTls,
     /// NATS JetStream with sync_interval always
     Nats,
 }
@@ -127,7 +136,7 @@ impl System {
     fn peer(self) -> Option<Peer> {
         match self {
             Self::Direct | Self::Forwarded => None,
-            Self::Redis => Some(Peer::Redis),
+            Self::Redis | Self::RedisTls => Some(Peer::Redis),
             Self::Nats => Some(Peer::Nats),
         }
     }
@@ -137,6 +146,7 @@ impl System {
             Self::Direct => "felix-uring",
             Self::Forwarded => "felix-uring, forwarded",
             Self::Redis => "Redis Streams",
+            Self::RedisTls => "Redis Streams, TLS",
             Self::Nats => "NATS JetStream",
         }
     }
@@ -181,7 +191,7 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
             };
             return measure(&load, &launch).map(|run| Sample::of(&run.report));
         };
-        Server::start(peer, dir.path(), plan.brokers[0][0])
+        Server::start(system, dir.path(), plan.brokers[0][0])
             .and_then(|server| {
                 block_on_cpu(plan.client, async || load::run(&server, load, args.keys))
             })
@@ -197,6 +207,7 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
         ) = match shape {
             LoadShape::Single => (100, 1, 1, 1),
             LoadShape::Concurrent => (100, 1, 16, 1),
+            LoadShape::KeyedConcurrent => (100, 1, 500, 1),
             LoadShape::Pipelined | LoadShape::KeyedPipelined => (100, 1, 8, 64),
             LoadShape::Batches | LoadShape::KeyedBatches => (1024, 64, 4, 16),
             LoadShape::GroupBacklog => {
@@ -213,7 +224,9 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
             }
         };
         let (shards, keyed) = match shape {
-            LoadShape::KeyedPipelined | LoadShape::KeyedBatches => (256, ", 256 shards"),
+            LoadShape::KeyedPipelined | LoadShape::KeyedBatches | LoadShape::KeyedConcurrent => {
+                (256, ", 256 shards")
+            }
             _ => (1, ""),
         };
         load.shards = shards;
@@ -257,7 +270,7 @@ fn in_turns(
     Ok(ShapeReport::new(name, &samples))
 }
 
-/// Leaves out forwarding, since a group is served by its shard's leader, and NATS, for which there is no such load.
+/// Leaves out forwarding, since a group is served by its shard's leader, and the peers for which there is no such load.
 fn compare_groups(
     args: &PeersArgs,
     plan: &CpuPlan,
@@ -280,7 +293,7 @@ fn compare_groups(
         dir.sync().map_err(failed)?;
         let result = match system.peer() {
             None => on_own_cluster(&own)?.report.phases.remove(0),
-            Some(peer) => Server::start(peer, dir.path(), plan.brokers[0][0])
+            Some(peer) => Server::start(system, dir.path(), plan.brokers[0][0])
                 .and_then(|server| {
                     block_on_cpu(plan.client, async || {
                         group::run(&server, &GROUP_WORKLOAD, phase).await

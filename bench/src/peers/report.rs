@@ -55,6 +55,9 @@ struct SystemReport {
     records_per_s: Spread,
     /// The rate divided by that of Redis in the same round.
     ratio_to_redis: Option<Spread>,
+    /// The same for Redis with TLS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    ratio_to_redis_tls: Option<Spread>,
     rounds: Vec<Sample>,
 }
 
@@ -66,20 +69,20 @@ pub(crate) struct ShapeReport {
 
 impl ShapeReport {
     pub(super) fn new(shape: String, samples: &[(System, Vec<Sample>)]) -> Self {
-        let redis = samples.iter().find(|(system, rounds)| {
-            *system == System::Redis && rounds.iter().all(|r| r.records_per_s > 0.0)
-        });
+        let ratio = |rounds: &[Sample], to: System| {
+            let (_, theirs) = samples.iter().find(|(system, theirs)| {
+                *system == to && theirs.iter().all(|round| round.records_per_s > 0.0)
+            })?;
+            let pairs = rounds.iter().zip(theirs);
+            Some(Spread::of(
+                pairs.map(|(a, b)| a.records_per_s / b.records_per_s),
+            ))
+        };
         let systems = samples.iter().map(|(system, rounds)| SystemReport {
             system: *system,
             records_per_s: Spread::of(rounds.iter().map(|r| r.records_per_s)),
-            ratio_to_redis: redis.map(|(_, redis)| {
-                Spread::of(
-                    rounds
-                        .iter()
-                        .zip(redis)
-                        .map(|(a, b)| a.records_per_s / b.records_per_s),
-                )
-            }),
+            ratio_to_redis: ratio(rounds, System::Redis),
+            ratio_to_redis_tls: ratio(rounds, System::RedisTls),
             rounds: rounds.clone(),
         });
         Self {
@@ -107,7 +110,10 @@ impl PeersReport {
             )?;
             for row in &shape.systems {
                 let median = |of: fn(&Sample) -> f64| Spread::of(row.rounds.iter().map(of)).median;
-                let ratio = row.ratio_to_redis.map_or("-".into(), |r| r.text(2));
+                let mut ratio = row.ratio_to_redis.map_or("-".into(), |r| r.text(2));
+                if let Some(with_tls) = row.ratio_to_redis_tls {
+                    ratio += &format!("; with TLS {}", with_tls.text(2));
+                }
                 writeln!(
                     out,
                     "  {:<45} {:>10} {:>10} {:>10} {:>14.2} {:>7.0} %  {ratio}",
@@ -142,5 +148,32 @@ impl PeersReport {
             }
             Ok(())
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rate_is_compared_with_each_redis_that_ran() {
+        let ran = |system, records_per_s| {
+            let sample = Sample {
+                records_per_s,
+                ..Sample::default()
+            };
+            (system, vec![sample])
+        };
+        let samples = [
+            ran(System::Direct, 60.0),
+            ran(System::Redis, 120.0),
+            ran(System::RedisTls, 30.0),
+        ];
+        let rows = |samples| serde_json::json!(ShapeReport::new(String::new(), samples).systems);
+        let all = rows(&samples);
+        assert_eq!(all[0]["ratio_to_redis"]["median"], 0.5);
+        assert_eq!(all[0]["ratio_to_redis_tls"]["median"], 2.0);
+        assert_eq!(all[2]["system"], "redis-tls");
+        assert!(rows(&samples[..2])[0].get("ratio_to_redis_tls").is_none());
     }
 }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure, Context, Result};
@@ -10,6 +11,8 @@ use felix_uring_server::cluster::{free_ports, ChildProcess, ChildSpec};
 
 use super::load::stored;
 use super::protocol::Peer;
+use super::tls::{issue_certificate, CA_FILE, CERT_FILE, KEY_FILE};
+use super::System;
 use crate::cpu::process_cpu_seconds_of;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -44,31 +47,51 @@ impl Peer {
         );
         Ok(version.into())
     }
+}
 
-    fn config(self, dir: &Path, port: u16) -> String {
-        match self {
-            // Turn off snapshots and rewrites of the append-only file, which would only slow Redis down.
-            Self::Redis => format!(
-                "bind 127.0.0.1\nport {port}\ndir {dir:?}\nappendonly yes\nappendfsync always\n\
-                 save \"\"\nauto-aof-rewrite-percentage 0\n"
-            ),
-            Self::Nats => format!("listen: 127.0.0.1:{port}\njetstream {{ store_dir: {dir:?}, sync_interval: always }}\n"),
-        }
-    }
+/// The configuration of Redis, which listens either with TLS or without.
+fn redis_config(dir: &Path, port: u16, has_tls: bool) -> String {
+    let listener = if has_tls {
+        let [ca, cert, key] = [CA_FILE, CERT_FILE, KEY_FILE].map(|file| dir.join(file));
+        format!(
+            "port 0\ntls-port {port}\ntls-ca-cert-file {ca:?}\ntls-cert-file {cert:?}\ntls-key-file {key:?}\n\
+             tls-auth-clients no"
+        )
+    } else {
+        format!("port {port}")
+    };
+    // Turn off snapshots and rewrites of the append-only file, which would only slow Redis down.
+    format!(
+        "bind 127.0.0.1\n{listener}\ndir {dir:?}\nappendonly yes\nappendfsync always\n\
+         save \"\"\nauto-aof-rewrite-percentage 0\n"
+    )
+}
+
+fn nats_config(dir: &Path, port: u16) -> String {
+    format!("listen: 127.0.0.1:{port}\njetstream {{ store_dir: {dir:?}, sync_interval: always }}\n")
 }
 
 /// A running server process; killed when dropped.
 pub(super) struct Server {
     pub peer: Peer,
     pub addr: SocketAddr,
+    /// The clients' configuration, if the server speaks TLS.
+    pub tls: Option<Arc<rustls::ClientConfig>>,
     child: ChildProcess,
 }
 
 impl Server {
-    pub(super) fn start(peer: Peer, dir: &Path, cpu: usize) -> Result<Self> {
+    pub(super) fn start(system: System, dir: &Path, cpu: usize) -> Result<Self> {
+        let peer = system.peer().context("this broker is no peer")?;
         let addr = SocketAddr::from(([127, 0, 0, 1], free_ports(1)?[0]));
+        let has_tls = system == System::RedisTls;
+        let tls = has_tls.then(|| issue_certificate(dir)).transpose()?;
+        let text = match peer {
+            Peer::Redis => redis_config(dir, addr.port(), has_tls),
+            Peer::Nats => nats_config(dir, addr.port()),
+        };
         let config = dir.join("server.conf");
-        std::fs::write(&config, peer.config(dir, addr.port()))?;
+        std::fs::write(&config, text)?;
         let mut args = vec!["-c".into(), cpu.to_string().into(), peer.program().into()];
         args.extend((peer == Peer::Nats).then(|| "-c".into()));
         args.push(config.into());
@@ -78,15 +101,21 @@ impl Server {
             env: Vec::new(),
             log: dir.join("server.log"),
         };
-        let mut child = ChildProcess::start(&spec).context("taskset cannot be started")?;
+        let child = ChildProcess::start(&spec).context("taskset cannot be started")?;
+        let mut server = Self {
+            peer,
+            addr,
+            tls,
+            child,
+        };
         let deadline = Instant::now() + START_TIMEOUT;
-        while let Err(error) = stored(peer, addr, 1, START_TIMEOUT / 10) {
-            if child.poll_exit()?.is_some() || Instant::now() > deadline {
-                bail!("it did not start: {error}\n{}", child.log_tail());
+        while let Err(error) = stored(&server, 1, START_TIMEOUT / 10) {
+            if server.child.poll_exit()?.is_some() || Instant::now() > deadline {
+                bail!("it did not start: {error}\n{}", server.child.log_tail());
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        Ok(Self { peer, addr, child })
+        Ok(server)
     }
 
     pub(super) fn cpu_seconds(&self) -> f64 {
