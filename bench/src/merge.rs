@@ -115,6 +115,7 @@ impl Part {
             warnings: self.warnings,
             ..Described::new(self.report, self.cluster)
         }
+        .with_advice()
     }
 
     /// Adds what `other` knows of the cluster and of its own run. One tool may have had `--admin`, and another not.

@@ -170,6 +170,12 @@ impl Bottleneck {
         self.limit == Limit::LoadGenerator
     }
 
+    /// Whether a core's CPU held the run back, be it the core's own or one that it shares.
+    pub(crate) fn is_bound_by_cores(&self) -> bool {
+        let is_starved = !self.is_served() && self.cores.iter().any(CoreLoad::is_starved);
+        self.limit == Limit::Core || (self.limit == Limit::None && is_starved)
+    }
+
     /// Whether more batches in flight may raise the rate. That includes a busy core, which does more in larger batches.
     pub(crate) fn may_yield_to_more_in_flight(&self) -> bool {
         match self.limit {

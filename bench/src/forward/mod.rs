@@ -213,7 +213,7 @@ fn on_own_cluster(
         add_limits(args, &placed.first_hop(args), &dir, &rounds, &mut report).map_err(failed)?;
     }
     complete(args, placed, &mut report, dir.path().to_path_buf());
-    Ok(Described {
+    let run = Described {
         packet_bytes: rounds.packet_bytes(),
         forwarded_share: rounds.forwarded_share(),
         bottleneck: Some(rounds.bottleneck(&report.result)),
@@ -222,7 +222,8 @@ fn on_own_cluster(
         sustained,
         warnings: rounds.account_warnings(),
         ..Described::new(report, cluster)
-    })
+    };
+    Ok(run.with_advice())
 }
 
 /// A lower bound on the disk space that a run needs, assuming a slow host. A faster host writes more, so free space is

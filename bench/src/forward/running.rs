@@ -112,7 +112,7 @@ impl Running {
             .replication
             .take()
             .or_else(|| self.remote.replication());
-        let mut run = self.describe(args, &rounds);
+        let mut run = self.describe(args, &rounds).with_advice();
         run.warnings = warnings;
         if let Some(verifier) = verifier {
             let ledger = rounds.ledger(self.destination.shards);
