@@ -30,6 +30,8 @@ const GROUP_BYTES: usize = 1 << 20;
 const GROUPS_IN_FLIGHT: usize = 2;
 /// The size of the file that stores the batches. It is pre-written, and writes wrap around at its end.
 const FILE_BYTES: u64 = 256 << 20;
+/// The most QUIC streams of the ingress, which opens one for each stream of each client.
+const INGRESS_STREAMS: u32 = 1 << 16;
 
 /// Flags of the hidden subcommand that runs the relay's owner.
 #[derive(Debug, Clone, Args)]
@@ -71,7 +73,11 @@ pub fn run_owner(args: OwnerArgs) -> Result<()> {
         (Some(cert), Some(key)) => net::client_listener(cert, key)?,
         _ => ServerSetup {
             tls: ServerTls::Strict(args.tls.peer(OWNER_ID)?.server_config().clone()),
-            transport: TransportSettings::peer_link().build()?,
+            transport: TransportSettings {
+                max_bidi_streams: INGRESS_STREAMS,
+                ..TransportSettings::peer_link()
+            }
+            .build()?,
         },
     };
     on_executor(OWNER_ID, args.cpu, async move || {

@@ -73,6 +73,16 @@ fn each_target_gets_only_a_few_handshakes_at_once() {
 }
 
 #[test]
+fn the_relay_probe_carries_more_streams_than_a_link_between_brokers() {
+    let report = command_to_json(
+        "forward --connections 20 --streams 64 --in-flight 64 --batch 1 --payload-bytes 100 --rounds 1 --warmup 0 \
+         --duration 2s",
+    );
+    let relayed = &report["limits"]["relay_latency_us"]["count"];
+    assert!(relayed.as_u64() > Some(0), "{report}");
+}
+
+#[test]
 #[ignore = "long: 5,000 handshakes"]
 fn five_thousand_connections_publish() {
     let report = command_to_json(
