@@ -35,7 +35,7 @@ jobs:
     env:
       CHECK_ADVISORIES: "1"
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           # The step "released" reads earlier commits.
           fetch-depth: 0
@@ -46,3 +46,63 @@ jobs:
           apt-get update -qq
           apt-get install -y -qq --no-install-recommends iproute2 python3 systemd
       - run: .ci/run ${{ matrix.steps }}
+
+  packages:
+    name: packages for the release
+    if: github.ref_type == 'tag'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    container:
+      # The packages run on this distribution and newer ones.
+      image: rust:1.95-bookworm
+      # The build runs brokers to collect a profile.
+      options: --privileged --init --ulimit memlock=-1:-1
+    env:
+      DEB_MAINTAINER: ${{ vars.DEB_MAINTAINER }}
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - name: Prepare the container
+        run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends iproute2 python3 systemd
+          rustup component add llvm-tools
+      - run: .ci/run packages pgo
+      - name: Check that the tag names the version
+        run: test "v$(target/pgo/felix-uring --version | cut -d ' ' -f 2)" = "$GITHUB_REF_NAME"
+      - name: Write the checksums
+        working-directory: target/dist
+        run: sha256sum -- *.deb *.tar.gz >SHA256SUMS
+      - uses: actions/upload-artifact@v6
+        with:
+          name: packages
+          path: target/dist
+          if-no-files-found: error
+
+  # A job of its own, so that no code of the project or its dependencies runs with a token that can write.
+  release:
+    name: attach the packages to the release
+    needs: [ci, packages]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+      GH_REPO: ${{ github.repository }}
+    steps:
+      - uses: actions/download-artifact@v7
+        with:
+          name: packages
+      - name: Upload the files, and create the release if it does not exist
+        run: |
+          sha256sum --check SHA256SUMS
+          files=(./*.deb ./*.tar.gz SHA256SUMS)
+          if gh release view "$GITHUB_REF_NAME" >/dev/null 2>&1; then
+            gh release upload "$GITHUB_REF_NAME" "${files[@]}" --clobber
+          else
+            gh release create "$GITHUB_REF_NAME" "${files[@]}" --verify-tag --title "$GITHUB_REF_NAME" \
+              --notes "CHANGELOG.md says what is new, and docs/upgrading.md how to upgrade."
+          fi
