@@ -211,6 +211,7 @@ impl<H: Host> EventLoop<H> {
         self.forget_removed();
         self.peers.housekeep(&mut self.cx);
         self.clients.release_ended(&mut self.cx);
+        self.clients.release_reservations();
         self.forwards.housekeep();
         self.backups.housekeep(&self.cx);
         self.logs.housekeep(&mut self.leader.with(&mut self.cx));

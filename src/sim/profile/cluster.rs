@@ -75,7 +75,12 @@ impl Broker {
         let cores = scene.cores;
         let id = catalog.nodes()[node].node_id.clone();
         let settings = Arc::new(CoreSettings::new(id.clone(), cores as u16));
-        let state = SharedState::new(NodeInfo::default(), MetricsHub::new(Vec::new()));
+        let metrics = Vec::from_iter((0..cores).map(|_| Arc::default()));
+        let info = NodeInfo {
+            cores,
+            ..NodeInfo::default()
+        };
+        let state = SharedState::new(info, MetricsHub::new(metrics.clone()));
         let agreement = Arc::<SharedAgreement>::default();
         let serial = Rc::default();
         let epoch = Instant::now();
@@ -84,7 +89,7 @@ impl Broker {
                 index,
                 settings: Arc::clone(&settings),
                 catalog: Arc::clone(catalog),
-                metrics: Arc::default(),
+                metrics: Arc::clone(&metrics[usize::from(index)]),
                 state: Arc::clone(&state),
                 agreement: Arc::clone(&agreement),
             };
@@ -189,6 +194,20 @@ impl Cluster {
         let cores = &self.brokers[leader_of(shard)].cores;
         let mut leaders = cores.iter().filter_map(|core| core.event_loop.leader(&id));
         leaders.any(|leader| leader.takes_writes())
+    }
+
+    /// The first core of a broker.
+    #[cfg(test)]
+    pub(super) fn event_loop(&mut self, node: usize) -> &mut EventLoop<ProfileHost> {
+        &mut self.brokers[node].cores[0].event_loop
+    }
+
+    /// Takes steps until `time` has passed.
+    #[cfg(test)]
+    pub(super) fn pass(&mut self, time: std::time::Duration, turn: Turn) {
+        for _ in 0..time.as_micros() as u64 / STEP_US {
+            self.step(Input::Both, turn);
+        }
     }
 
     pub(super) fn is_quiet(&self) -> bool {

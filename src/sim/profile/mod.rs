@@ -11,6 +11,8 @@ mod cluster;
 mod disk;
 mod host;
 mod members;
+#[cfg(test)]
+mod reservation_tests;
 mod workers;
 
 use std::hint::black_box;

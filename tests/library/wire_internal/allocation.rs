@@ -59,25 +59,30 @@ fn the_reader_grows_only_with_the_bytes_that_arrived() {
 }
 
 #[test]
-fn a_frame_of_the_size_of_the_last_one_is_given_its_buffer_at_once() {
-    let reserved_after = |last_bytes: u32, next_bytes: u32| {
+fn a_frame_of_the_size_of_an_earlier_one_is_given_its_buffer_at_once() {
+    let reserved_after = |earlier: &[u32], next_bytes: u32| {
         let header = |length_bytes| {
             let kind = Kind::ForwardPublish.code();
             Bytes::copy_from_slice(&Header { kind, length_bytes }.to_bytes())
         };
         let mut reader = FrameReader::new();
-        reader.push(header(last_bytes));
-        for _ in 0..last_bytes / 1000 {
-            reader.push(Bytes::from_static(&[7; 1000]));
+        for &bytes in earlier {
+            reader.push(header(bytes));
+            for _ in 0..bytes / 1000 {
+                reader.push(Bytes::from_static(&[7; 1000]));
+            }
+            assert!(reader.next().is_some());
         }
-        assert!(reader.next().is_some());
         reader.push(header(next_bytes));
+        let (for_header, _) = largest_allocation(|| reader.next());
+        assert_eq!(for_header, 0);
         reader.push(Bytes::from_static(b"12345678"));
         largest_allocation(|| reader.next()).0
     };
-    assert_eq!(reserved_after(66_000, 67_000), 67_000);
-    assert_eq!(reserved_after(2_000, 64 << 20), 16 << 10);
-    assert_eq!(reserved_after(2_000_000, 64 << 20), 128 << 10);
+    assert_eq!(reserved_after(&[66_000], 67_000), 67_000);
+    assert_eq!(reserved_after(&[2_000_000, 2_000], 3_000_000), 3_000_000);
+    assert_eq!(reserved_after(&[2_000], 64 << 20), 16 << 10);
+    assert_eq!(reserved_after(&[2_000_000], 64 << 20), 4_000_000);
 }
 
 #[test]

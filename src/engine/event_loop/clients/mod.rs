@@ -19,6 +19,7 @@ mod isolation;
 mod publish;
 mod quota;
 mod requests;
+mod reservations;
 mod runs;
 mod stream;
 mod subscribe;
@@ -70,6 +71,8 @@ struct Shared {
     subscriptions: Subscriptions,
     answers: answers::Answers,
     usage: usage::Usage,
+    /// Bytes reserved for the rest of incomplete frames.
+    reserved_bytes: usize,
     /// Streams that are not read until their answers have left.
     backlogged: NameSet<(ConnId, StreamId)>,
     isolated: Option<isolation::Isolated>,
@@ -89,6 +92,8 @@ struct Connection {
     in_flight_bytes: usize,
     /// Bytes of incomplete frames.
     buffered_bytes: usize,
+    /// Bytes reserved for the rest of those frames.
+    reserved_bytes: usize,
     /// Streams that are not read until something is answered.
     paused: Vec<StreamId>,
     waiting: answers::Waiting,
@@ -138,6 +143,7 @@ impl Clients {
             admissions: Vec::new(),
             in_flight_bytes: 0,
             buffered_bytes: 0,
+            reserved_bytes: 0,
             paused: Vec::new(),
             waiting: Default::default(),
             usage: Default::default(),
@@ -160,15 +166,6 @@ impl Clients {
         if let Some((_, streams)) = self.conns.get_mut(&conn) {
             streams.insert(stream, Box::new(StreamState::new(cx, bi)));
         }
-    }
-
-    pub(super) fn handle_readable<H: Host>(
-        &mut self,
-        cx: &mut Context<H>,
-        mut router: Router<'_>,
-        id: (ConnId, StreamId),
-    ) {
-        self.with_stream(cx, id, |stream| stream.read(&mut router));
     }
 
     pub(super) fn handle_outcome(
@@ -243,6 +240,7 @@ impl Clients {
             self.shared.access.forget(conn, &mut client.access);
             cx.metrics.client_connections.set(self.conns.len() as u64);
             self.shared.usage.release(&mut client.usage);
+            self.shared.reserved_bytes -= client.reserved_bytes;
             cx.forget_unread(conn);
             self.shared.subscriptions.handle_closed(cx, conn);
             for poll in streams.values().filter_map(|it| it.poll) {
@@ -296,8 +294,9 @@ impl Clients {
         self.conns.len()
     }
 
+    /// The bytes of incomplete frames, and those reserved for their rest.
     pub(super) fn buffered_bytes(&self) -> usize {
-        self.shared.usage.buffered.total()
+        self.shared.usage.buffered.total() + self.shared.reserved_bytes
     }
 
     /// Answers on a stream, releases the request's bytes and resumes the connection's paused streams.
@@ -343,6 +342,7 @@ impl Clients {
         if stream.state.session.is_ended() {
             stream.drop_held();
             stream.count_buffered(0);
+            stream.count_reserved(0);
             stream.count_unserved(0);
             if let Some(poll) = streams.remove(&id.1).and_then(|it| it.poll) {
                 cancel_poll(cx, poll);

@@ -49,9 +49,11 @@ pub(super) struct StreamState {
     pub has_timer: bool,
     pub usage: StreamUsage,
     pub quota: StreamQuota,
-    reader: FrameReader,
+    pub reader: FrameReader,
     /// Bytes of an incomplete frame, as last counted.
     buffered_bytes: usize,
+    /// Bytes reserved for the rest of that frame, as last counted.
+    pub reserved_bytes: usize,
     /// The client's end was read; frames before it may still wait.
     end_seen: bool,
 }
@@ -77,6 +79,7 @@ impl StreamState {
             quota: StreamQuota::default(),
             reader: FrameReader::new(ReadLimits::UNAUTHENTICATED),
             buffered_bytes: 0,
+            reserved_bytes: 0,
             end_seen: false,
         }
     }
@@ -319,16 +322,22 @@ impl<H: Host> Stream<'_, H> {
     fn limit_buffered(&mut self) {
         let has_grown = self.state.reader.buffered_bytes() > self.state.buffered_bytes;
         self.count_buffered(self.state.reader.buffered_bytes());
-        let limit = match self.conn.session.is_stranger() {
-            true => STRANGER_HELD_BYTES,
-            false => self.cx.settings.client_in_flight_bytes,
-        };
+        let limit = self.max_buffered_bytes();
         let is_core_full = self.has_filled_buffers(self.state.buffered_bytes);
         let held = self.conn.buffered_bytes;
         if has_grown && (held > limit || is_core_full && held > ALWAYS_HELD_BYTES) {
             self.cx.metrics.requests_refused.inc(ClientCode::Overloaded);
             let refusal = Refusal::new(ErrorCode::Overloaded, Limit::BufferedBytes.text());
             self.state.session.give_up(refusal);
+        }
+    }
+
+    /// The connection's bound on the bytes of incomplete frames.
+    pub(super) fn max_buffered_bytes(&self) -> usize {
+        if self.conn.session.is_stranger() {
+            STRANGER_HELD_BYTES
+        } else {
+            self.cx.settings.client_in_flight_bytes
         }
     }
 

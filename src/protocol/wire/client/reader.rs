@@ -3,7 +3,8 @@
 //! Sans-IO: bytes are pushed in, events are taken out. Bodies are not looked into.
 //!
 //! Invariants:
-//! * Memory grows with the bytes that have arrived, never with a length that was only declared.
+//! * Memory grows with the bytes that have arrived, never with a length that was only declared. A large frame gets its
+//!   whole buffer with its first bytes (a *reservation*) only if the stream has delivered a frame of half that size.
 //! * A frame that lies whole inside one pushed piece is a slice of it; only a frame that spans
 //!   pieces is copied, so a small tail never keeps a large datagram buffer alive.
 //! * The events do not depend on how the bytes were cut.
@@ -23,6 +24,8 @@ use crate::wire::pieces::join;
 pub const MAX_DISCARDED_FRAME_BYTES: u32 = 64 << 20;
 /// How much of an oversized frame is kept, for the request id in it.
 pub const OVERSIZE_PREFIX_BYTES: usize = 64;
+/// Smaller frames get no reservation: it would cost more to account for than their copies do.
+const MIN_RESERVED_FRAME_BYTES: usize = 16 << 10;
 
 const _: () = assert!(MAX_CLIENT_FRAME_BYTES <= MAX_DISCARDED_FRAME_BYTES);
 
@@ -123,6 +126,11 @@ pub struct FrameReader {
     pieces: VecDeque<Bytes>,
     /// The start of a header or a body whose rest has not arrived.
     partial: Vec<u8>,
+    /// Whether `partial` was given the size of its whole frame in advance.
+    is_reserved: bool,
+    /// The largest body that has arrived in pieces.
+    largest_joined_bytes: usize,
+    max_reserved_bytes: usize,
 }
 
 impl FrameReader {
@@ -133,6 +141,9 @@ impl FrameReader {
             state: State::Header,
             pieces: VecDeque::new(),
             partial: Vec::new(),
+            is_reserved: false,
+            largest_joined_bytes: 0,
+            max_reserved_bytes: usize::MAX,
         }
     }
 
@@ -144,6 +155,30 @@ impl FrameReader {
     /// Bytes held for frames that are not complete.
     pub fn buffered_bytes(&self) -> usize {
         self.partial.len() + self.pieces.iter().map(Bytes::len).sum::<usize>()
+    }
+
+    /// Bytes that are reserved for the rest of the incomplete frame, beyond [`Self::buffered_bytes`].
+    #[doc(hidden)]
+    pub fn reserved_bytes(&self) -> usize {
+        if self.is_reserved {
+            self.partial.capacity() - self.partial.len()
+        } else {
+            0
+        }
+    }
+
+    /// From now on, frames of more than `max_bytes` get no reservation.
+    #[doc(hidden)]
+    pub fn limit_reservations(&mut self, max_bytes: usize) {
+        self.max_reserved_bytes = max_bytes;
+    }
+
+    /// Frees the reserved bytes. The incomplete frame's buffer then grows as its bytes arrive.
+    #[doc(hidden)]
+    pub fn release_reservation(&mut self) {
+        if std::mem::take(&mut self.is_reserved) {
+            self.partial.shrink_to_fit();
+        }
     }
 
     /// Hands over the next bytes of the stream. Bytes behind a fatal error are dropped.
@@ -240,6 +275,10 @@ impl FrameReader {
                 self.drop_spent_piece();
                 return Some(taken);
             }
+            if self.may_reserve(want) {
+                self.partial.reserve_exact(want);
+                self.is_reserved = true;
+            }
         }
         let missing = want - self.partial.len();
         let mut arrived = 0;
@@ -258,7 +297,15 @@ impl FrameReader {
         if arrived < missing {
             return None;
         }
+        self.is_reserved = false;
+        self.largest_joined_bytes = self.largest_joined_bytes.max(want);
         Some(Bytes::from(std::mem::take(&mut self.partial)))
+    }
+
+    /// A buffer that grows is copied each time it doubles, and a stream's frames mostly resemble its earlier ones.
+    fn may_reserve(&self, frame_bytes: usize) -> bool {
+        let max_bytes = self.max_reserved_bytes.min(2 * self.largest_joined_bytes);
+        (MIN_RESERVED_FRAME_BYTES..=max_bytes).contains(&frame_bytes)
     }
 
     fn drop_spent_piece(&mut self) {

@@ -83,6 +83,72 @@ fn a_frame_is_never_given_more_than_its_own_bytes() {
     assert_eq!(reader.next(), Some(ReadEvent::Frame(expected)));
 }
 
+/// A reader that has delivered frames of these sizes, each in pieces.
+fn reader_after(sizes: &[usize]) -> FrameReader {
+    let mut reader = FrameReader::new(ReadLimits::AUTHENTICATED);
+    for size in sizes {
+        for piece in frame(1, &vec![3; *size]).chunks(1200) {
+            assert_eq!(reader.next(), None);
+            reader.push(Bytes::copy_from_slice(piece));
+        }
+        assert!(matches!(reader.next(), Some(ReadEvent::Frame(_))));
+    }
+    reader
+}
+
+/// Pushes the header of a frame of `size` bytes, and `arrived` bytes of its body.
+fn begin_frame(reader: &mut FrameReader, size: usize, arrived: usize) {
+    let bytes = frame(1, &vec![5; size]);
+    reader.push(Bytes::copy_from_slice(&bytes[..HEADER_BYTES + arrived]));
+    assert_eq!(reader.next(), None);
+}
+
+#[test]
+fn a_large_frame_that_follows_another_stays_in_its_first_buffer() {
+    let mut reader = reader_after(&[600_000, 2_000]);
+    begin_frame(&mut reader, 1_000_000, 1_000);
+    let buffer = reader.partial.as_ptr();
+    for arrived in (1_000..1_000_000).step_by(1_000) {
+        assert_eq!(reader.next(), None);
+        assert_eq!(reader.buffered_bytes(), arrived);
+        assert_eq!(reader.reserved_bytes(), 1_000_000 - arrived);
+        reader.push(Bytes::from_static(&[5; 1_000]));
+    }
+    let Some(ReadEvent::Frame(Frame { body, .. })) = reader.next() else {
+        panic!("the frame is complete");
+    };
+    assert_eq!(body.as_ptr(), buffer);
+    assert_eq!(reader.reserved_bytes(), 0);
+}
+
+#[test]
+fn a_reservation_needs_a_first_byte_an_earlier_frame_of_half_the_size_and_room() {
+    let capacity = |size, arrived, room| {
+        let mut reader = reader_after(&[100_000]);
+        reader.limit_reservations(room);
+        begin_frame(&mut reader, size, arrived);
+        reader.partial.capacity()
+    };
+    assert_eq!(capacity(200_000, 10, 200_000), 200_000);
+    assert_eq!(capacity(200_000, 0, 200_000), 0);
+    assert_eq!(capacity(200_001, 10, usize::MAX), 20);
+    assert_eq!(capacity(200_000, 10, 199_999), 20);
+}
+
+#[test]
+fn a_frame_whose_reservation_was_released_grows_with_its_bytes() {
+    let mut reader = reader_after(&[100_000]);
+    begin_frame(&mut reader, 100_000, 10);
+    reader.release_reservation();
+    reader.push(Bytes::from_static(&[5; 10]));
+    assert_eq!(reader.next(), None);
+    assert!(reader.partial.capacity() <= 40);
+    assert_eq!(reader.reserved_bytes(), 0);
+
+    reader.push(Bytes::from(vec![5; 99_980]));
+    assert!(matches!(reader.next(), Some(ReadEvent::Frame(it)) if it.body == vec![5; 100_000]));
+}
+
 #[test]
 fn strangers_are_cut_off_and_friends_are_told() {
     let big = frame(0x0009, &[0xAB; 70 << 10]);

@@ -5,7 +5,7 @@
 //! Invariants:
 //! * The events depend on the bytes alone, never on how they were cut into chunks.
 //! * Memory grows with the bytes that arrived: beyond a first [`FIRST_RESERVE_BYTES`], never more
-//!   than twice what is there, or twice the last frame that came in pieces. An unknown kind's body is never kept.
+//!   than twice what is there, or twice the largest frame that came in pieces. An unknown kind's body is never kept.
 //! * A frame that arrived within one chunk is a slice of it; any other is copied once (moved
 //!   again at most when the buffer doubles).
 //! * After a fatal event there are no more events and nothing is kept.
@@ -23,8 +23,6 @@ use crate::wire::pieces::join;
 
 /// What a frame in pieces may reserve before its bytes are there.
 const FIRST_RESERVE_BYTES: usize = 16 << 10;
-/// The same after a large frame. The next is mostly as large, and growing its buffer would copy its start twice.
-const MAX_FIRST_RESERVE_BYTES: usize = 128 << 10;
 
 /// What the reader saw, in stream order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -272,7 +270,8 @@ impl FrameReader {
         if partial.len() < length {
             return None;
         }
-        self.first_reserve_bytes = (2 * length).clamp(FIRST_RESERVE_BYTES, MAX_FIRST_RESERVE_BYTES);
+        // Later frames are often as large, and a buffer that grows is copied each time it doubles.
+        self.first_reserve_bytes = self.first_reserve_bytes.max(2 * length);
         let body = Bytes::from(std::mem::take(partial));
         self.state = BETWEEN_FRAMES;
         Some(Some(Frame::of(kind, body)))
