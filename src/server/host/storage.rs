@@ -92,6 +92,10 @@ impl Storage for Disk {
         self.logs.patch(at, time_us, payloads, labels, token)
     }
 
+    fn stats(&self) -> StorageStats {
+        self.logs.quick_stats()
+    }
+
     delegate! {
         to logs;
         fn open_log(&self, name: &LogName) -> Result<LogRef, LogError>;
@@ -139,7 +143,6 @@ impl Storage for Disk {
         fn undos(&self) -> u64;
         fn device_writes(&self) -> u64;
         fn machine_stats(&self) -> MachineStats;
-        fn stats(&self) -> StorageStats;
         fn damage(&self, log: LogRef) -> Option<String>;
         fn damaged_logs(&self) -> Vec<(LogName, String)>;
         fn owed_bytes(&self) -> u64;

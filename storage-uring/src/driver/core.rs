@@ -553,6 +553,14 @@ impl Core {
     }
 
     pub(super) fn stats(&self) -> StorageStats {
+        let logs = self.machine.each_log();
+        StorageStats {
+            index_entries: logs.map(|log| log.index.len() as u64).sum(),
+            ..self.quick_stats()
+        }
+    }
+
+    pub(super) fn quick_stats(&self) -> StorageStats {
         let [segments, segment_bytes, held_bytes] =
             self.retired.as_ref().map_or([0; 3], RetiredCores::totals);
         let gauges = &self.pool.gauges;
@@ -581,11 +589,7 @@ impl Core {
             read_bytes: self.read_bytes,
             active_reads: self.reads_in_flight.len() as u64,
             logs: self.machine.log_count() as u64,
-            index_entries: self
-                .machine
-                .each_log()
-                .map(|log| log.index.len() as u64)
-                .sum(),
+            index_entries: 0,
             failure: self.machine.failure().map(str::to_owned),
             failed_logs: self.failed_logs(),
         }

@@ -458,6 +458,12 @@ impl Storage {
         self.shared.core.borrow().stats()
     }
 
+    /// The same without `index_entries`, which takes a visit to every log.
+    #[doc(hidden)]
+    pub fn quick_stats(&self) -> StorageStats {
+        self.shared.core.borrow().quick_stats()
+    }
+
     /// How often a full disk caused an undo ([`MachineStats::undos`](crate::MachineStats::undos)); cheaper than
     /// `stats`.
     pub fn undos(&self) -> u64 {

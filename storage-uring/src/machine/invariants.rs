@@ -89,6 +89,7 @@ impl CommitMachine {
     fn halt(&mut self, log: LogRef, violation: &str) {
         let state = self.logs.get_mut(log);
         tracing::error!(log = %state.name, violation, "a log is halted and nothing of it is removed; report this as a bug, and restart the broker");
-        (state.damage, state.index.findings) = (Some(violation.into()), None);
+        state.index.findings = None;
+        self.logs.set_damage(log, violation.into());
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! No I/O. A log that was never written to holds no index and no recent extents; it costs one `LogState` and its name.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -274,6 +274,9 @@ pub(crate) struct LogTable {
     by_id: HashMap<LogId, LogRef>,
     /// The next handle of each index whose log was closed.
     free: Vec<LogRef>,
+    /// The open logs that have been refused at some time. Only these are searched for damage, which cores ask for every
+    /// second.
+    ever_damaged: BTreeSet<LogRef>,
 }
 
 impl LogTable {
@@ -301,6 +304,9 @@ impl LogTable {
         let log = self.free.pop().unwrap_or(LogRef(self.logs.len() as u32));
         let state = LogState::new(log, name, seed);
         self.by_id.insert(state.id, log);
+        if state.damage.is_some() {
+            self.ever_damaged.insert(log);
+        }
         if log.index() < self.logs.len() {
             self.replace(state);
         } else {
@@ -316,6 +322,7 @@ impl LogTable {
         self.free.push(vacant.handle);
         let state = self.replace(vacant);
         self.by_id.remove(&state.id);
+        self.ever_damaged.remove(&log);
         state
     }
 
@@ -334,12 +341,26 @@ impl LogTable {
         let name = unnamed(&format!("{:016x}", id.0));
         let log = LogRef(self.logs.len() as u32);
         self.by_id.insert(id, log);
+        if seed.damage.is_some() {
+            self.ever_damaged.insert(log);
+        }
         self.logs.push(LogState {
             id,
             encoded_name: Box::default(),
             ..LogState::new(log, &name, seed)
         });
         log
+    }
+
+    /// Refuses the log's reads and appends.
+    pub(crate) fn set_damage(&mut self, log: LogRef, damage: Arc<str>) {
+        let state = &mut self.logs[log.index()];
+        state.damage = Some(damage);
+        self.ever_damaged.insert(state.handle);
+    }
+
+    pub(crate) fn ever_damaged(&self) -> &BTreeSet<LogRef> {
+        &self.ever_damaged
     }
 
     /// The log with this id, if it is open.

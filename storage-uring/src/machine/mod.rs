@@ -379,7 +379,7 @@ impl CommitMachine {
     pub(crate) fn refuse(&mut self, log: LogRef, damage: std::sync::Arc<str>) -> bool {
         let is_settled = self.is_settled(log) && !self.logs.get(log).restating;
         if is_settled {
-            self.logs.get_mut(log).damage = Some(damage);
+            self.logs.set_damage(log, damage);
         }
         is_settled
     }

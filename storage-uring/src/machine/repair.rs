@@ -201,7 +201,11 @@ impl CommitMachine {
 
     /// The logs that are refused or have unreadable records, each with a description.
     pub fn damaged_logs(&self) -> impl Iterator<Item = (LogRef, &str)> {
-        self.logs.refs().filter_map(|log| {
+        let mut logs = self.logs.ever_damaged().clone();
+        logs.extend(self.repairs.unreadable.keys());
+        // The handle of a closed log leads to the log that has taken its index.
+        logs.retain(|log| self.logs.get(*log).handle == *log);
+        logs.into_iter().filter_map(|log| {
             let unreadable = || Some(&*self.repairs.unreadable.get(&log)?.detail);
             Some((log, self.damage(log).or_else(unreadable)?))
         })
