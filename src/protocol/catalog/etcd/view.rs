@@ -60,6 +60,16 @@ pub struct View {
     pub unreadable: BTreeMap<Key, String>,
 }
 
+/// What a change of the view means for the broker's cores.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Effect {
+    None,
+    /// The cores need a new catalog.
+    Routes,
+    /// The same, and a shard is closed until they have it.
+    NewLeader,
+}
+
 fn read<T: DeserializeOwned>(entry: &Entry) -> Result<Option<Versioned<T>>, String> {
     let Some(text) = entry.value.clone() else {
         return Ok(None);
@@ -129,20 +139,36 @@ impl View {
     /// Applies a change unless a newer one of that key is known. Returns whether the change affects the broker's cores,
     /// which must then be sent an updated catalog.
     pub fn apply(&mut self, entry: &Entry) -> bool {
+        self.apply_with_effect(entry) != Effect::None
+    }
+
+    pub(super) fn apply_with_effect(&mut self, entry: &Entry) -> Effect {
         let Some(key) = Key::parse(&entry.key) else {
-            return false;
+            return Effect::None;
         };
         let known = self.revision_of(&key);
         if entry.revision <= known || (known == 0 && is_nested(&key, entry)) {
-            return false;
+            return Effect::None;
         }
         let taken = self.take(&key, entry);
         set(&mut self.unreadable, &key, taken.clone().err());
-        taken.unwrap_or(true)
+        taken.unwrap_or(Effect::Routes)
     }
 
-    fn take(&mut self, key: &Key, entry: &Entry) -> Result<bool, String> {
+    /// Whether some shard of `earlier` has another leader in this view.
+    pub(super) fn has_other_leaders_than(&self, earlier: &Self) -> bool {
+        let mut shards = self.shards.iter();
+        shards.any(|(id, state)| earlier.is_new_leader(id, state))
+    }
+
+    fn is_new_leader(&self, id: &ShardId, next: &ShardState) -> bool {
+        let known = self.shards.get(id);
+        known.is_some_and(|known| known.leader.node != next.leader.node)
+    }
+
+    fn take(&mut self, key: &Key, entry: &Entry) -> Result<Effect, String> {
         let mut affects_cores = !matches!(key, Key::Planner | Key::Claim(_));
+        let mut has_new_leader = false;
         match key {
             Key::Cluster => self.cluster = read(entry)?,
             Key::Planner => self.planner = read(entry)?,
@@ -187,6 +213,7 @@ impl View {
                 let state = read::<ShardState>(entry)?;
                 if let Some(state) = &state {
                     state.check()?;
+                    has_new_leader = self.is_new_leader(id, state);
                     affects_cores = !self
                         .shards
                         .get(id)
@@ -195,7 +222,11 @@ impl View {
                 set(&mut self.shards, id, state);
             }
         }
-        Ok(affects_cores)
+        Ok(match (affects_cores, has_new_leader) {
+            (false, _) => Effect::None,
+            (true, false) => Effect::Routes,
+            (true, true) => Effect::NewLeader,
+        })
     }
 
     /// The revision of `key`'s last write, on which the next write is made conditional; 0 if the key is absent.

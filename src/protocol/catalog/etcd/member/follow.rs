@@ -298,6 +298,9 @@ impl Member {
         }
         (self.following.must_load, self.following.went_back) = (false, false);
         self.following.behind_since = None;
+        if next.has_other_leaders_than(&self.view) {
+            self.pacing.on_promotion(self.now);
+        }
         (self.view, self.routes_changed) = (next, true);
         self.distrust_absences();
         self.on_view_changed();
@@ -328,7 +331,7 @@ impl Member {
         }
         let unreadable = self.view.unreadable.len();
         for entry in entries {
-            self.routes_changed |= self.view.apply(entry);
+            self.apply(entry);
             self.view.revision = self.view.revision.max(entry.revision);
         }
         if let Some((key, why)) = self.view.unreadable.iter().nth(unreadable) {

@@ -6,6 +6,7 @@
 mod disown;
 mod fences;
 mod follow;
+mod pacing;
 mod proposals;
 mod registration;
 
@@ -18,15 +19,16 @@ use super::disks::{CoreDisk, Disks};
 use super::notice::{Notice, ProposalId};
 use super::planner::{HeldBack, Planner, Presence};
 use super::shard::min_in_sync;
-use super::store::{Body, Health, Request, Response, Revision, Step, StoreError};
+use super::store::{Body, Entry, Health, Request, Response, Revision, Step, StoreError};
 use super::values::{Id, Node};
-use super::view::{Snapshot, View};
+use super::view::{Effect, Snapshot, View};
 use crate::catalog::Catalog;
 use crate::ids::{NodeId, ShardId};
 use crate::stall::DiskPace;
 use crate::time::MonoTime;
 use fences::Fences;
 use follow::Following;
+use pacing::Pacing;
 use proposals::Proposals;
 use registration::Registration;
 
@@ -141,7 +143,7 @@ pub struct Member {
     routes_changed: bool,
     /// When to send the cores a new catalog even if only the in-sync replicas have changed.
     reports_due: Option<MonoTime>,
-    publish_from: MonoTime,
+    pacing: Pacing,
     has_failed: bool,
     outputs: VecDeque<Output>,
     now: MonoTime,
@@ -175,7 +177,7 @@ impl Member {
             disowned: BTreeSet::new(),
             routes_changed: false,
             reports_due: None,
-            publish_from: now,
+            pacing: Pacing::default(),
             has_failed: false,
             outputs: VecDeque::new(),
             now,
@@ -438,11 +440,20 @@ impl Member {
             self.plan();
         }
         self.routes_changed |= self.reports_due.is_some_and(|at| self.is_due(at));
-        if self.routes_changed && self.is_due(self.publish_from) {
+        if self.routes_changed && self.is_due(self.pacing.due_at()) {
             self.reports_due = None;
-            (self.routes_changed, self.publish_from) =
-                (false, self.now + GATHER * self.view.scale());
+            self.routes_changed = false;
+            self.pacing.on_sent(self.now, self.view.scale());
             self.outputs.push_back(Output::Catalog(self.catalog()));
+        }
+    }
+
+    /// Applies a change to the view, and notes whether and how soon the cores need it.
+    fn apply(&mut self, entry: &Entry) {
+        let effect = self.view.apply_with_effect(entry);
+        self.routes_changed |= effect != Effect::None;
+        if effect == Effect::NewLeader {
+            self.pacing.on_promotion(self.now);
         }
     }
 

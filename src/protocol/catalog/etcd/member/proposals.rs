@@ -181,7 +181,7 @@ impl Member {
                     .get(&id.shard)
                     .is_some_and(|state| state.generation == id.generation)
             {
-                self.routes_changed |= self.view.apply(&stored);
+                self.apply(&stored);
             }
         }
     }
