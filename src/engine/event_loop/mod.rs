@@ -41,7 +41,7 @@ use felix_uring_protocol::machines::client_session::IsolationDetector;
 use felix_uring_protocol::machines::replication::leader::ShardLeader;
 use storage_uring::{Completion, LogRef};
 
-use context::Context;
+use context::{Context, Sweep};
 use host::Host;
 
 pub use context::{shard_of, Control, CoreMessage as LaneMsg};
@@ -71,7 +71,9 @@ pub struct EventLoop<H: Host> {
     /// Buffers of `take_completions`.
     completions: Vec<Completion>,
     moved_logs: Vec<LogRef>,
-    report_at: Instant,
+    housekeep_at: Instant,
+    sweep: Sweep,
+    reporting: report::Reporting,
     debt: felix_uring_protocol::machines::debt::DebtWatch,
     handshake_lines: events::HandshakeLines,
 }
@@ -103,7 +105,9 @@ impl<H: Host> EventLoop<H> {
             ending: stop::Ending::default(),
             completions: Vec::new(),
             moved_logs: Vec::new(),
-            report_at: cx.now,
+            housekeep_at: cx.now,
+            sweep: Sweep::new(cx.now),
+            reporting: report::Reporting::default(),
             debt: Default::default(),
             handshake_lines: events::HandshakeLines::default(),
             cx,

@@ -1,13 +1,17 @@
 //! What a core tells the control threads about itself, about once a second.
 
-use felix_uring_protocol::ids::{ShardId, ShardKind};
+mod tally;
+
+use std::sync::Arc;
+
+use felix_uring_protocol::ids::ShardId;
 use serde_json::{json, Value};
 
-use super::context::shard_of;
+use super::context::{shard_of, Slice};
 use super::EventLoop;
 use crate::event_loop::host::{Host, Network, Storage};
-use crate::shared::lag::{CoreLag, FollowerLag};
-use crate::shared::{CoreSnapshot, HeldSnapshot, ShardFailure, ShardSnapshot, StorageSnapshot};
+use crate::shared::{CoreSnapshot, HeldSnapshot, ShardFailure, StorageSnapshot};
+use tally::Tally;
 
 /// Shards listed in a status report; the rest is in the metrics.
 const MAX_LISTED_SHARDS: usize = 256;
@@ -17,31 +21,48 @@ const DAMAGE_REMEDY: &str =
     a broker with a whole replica the leader. Without a replica, stop this broker and restore a backup, or give up \
     what is lost: `felix-uring log accept-loss DIR --dry-run`";
 
+#[derive(Default)]
+pub(super) struct Reporting {
+    /// The report that the current sweep gathers.
+    tally: Option<Tally>,
+    /// The version of the routes whose shards were last counted.
+    counted_routes: Option<u64>,
+}
+
 impl<H: Host> EventLoop<H> {
-    /// Publishes the snapshot and copies totals kept elsewhere into the metrics.
+    /// Publishes the snapshot and copies totals kept elsewhere into the metrics. It visits all shards at once, which
+    /// suits a core that has stopped serving.
     pub fn report(&mut self) {
+        let shards = Vec::from_iter(self.cx.held_shards().map(|(shard, _)| Arc::clone(shard)));
+        let mut tally = self.begin_tally();
+        self.add_to_tally(&shards, &mut tally);
+        self.publish(tally);
+    }
+
+    /// Adds a slice to the report, and publishes the report after the last.
+    pub(super) fn report_slice(&mut self, slice: &Slice) {
+        let begun = self.reporting.tally.take();
+        let mut tally = begun.unwrap_or_else(|| self.begin_tally());
+        self.add_to_tally(&slice.shards, &mut tally);
+        if slice.is_last {
+            self.publish(tally);
+        } else {
+            self.reporting.tally = Some(tally);
+        }
+    }
+
+    fn publish(&mut self, mut tally: Tally) {
         self.copy_totals();
-        self.cx
-            .state
-            .inquiries()
-            .answer(|shard| self.describe_log(shard));
-        self.leader.report_slowed(&self.cx);
-        let mut followers = self
-            .leader
-            .check_followers(&self.cx, |node| self.links.reaches(node));
-        if self.cx.state.lag().awaits(self.cx.index, self.cx.now) {
-            self.list_lag(followers.clone());
+        self.answer_inquiries(&mut tally);
+        self.leader.report(&self.cx, &tally.leader);
+        if let Some(groups) = &tally.groups {
+            groups.report(&self.cx);
         }
-        self.groups
-            .measure_lag(&mut self.leader.with(&mut self.cx), &mut self.caches);
-        if self.cx.state.sizes().awaits(self.cx.index, self.cx.now) {
-            self.list_sizes();
-        }
-        if self.cx.state.logs().awaits(self.cx.index, self.cx.now) {
-            self.list_logs();
-        }
-        followers.sort_by_key(FollowerLag::rank);
-        followers.truncate(MAX_LISTED_SHARDS);
+        self.count_shards();
+        let mut failures = tally.leader.failures;
+        failures.append(&mut tally.replica_failures);
+        let mut shards = tally.shards;
+        shards.append(&mut tally.replicas);
         let snapshot = CoreSnapshot {
             cpu: None,
             phase: if self.cx.is_draining {
@@ -56,25 +77,14 @@ impl<H: Host> EventLoop<H> {
             subscriptions: self.clients.subscriptions().len() as u64,
             publishes_in_flight: self.cx.metrics.publishes_in_flight.get(),
             forwards_in_flight: self.forwards.len() as u64,
-            shards: self.shard_snapshots(),
-            replication: self.leader.snapshot(&self.cx),
+            shards,
+            replication: tally.leader.snapshot,
             storage: self.storage_snapshot(),
             held: self.held(),
             peers: self.links.snapshot(&self.cx),
-            failures: self.failures(),
+            failures: self.failures(failures),
         };
         let (state, storage, core) = (&self.cx.state, &self.cx.storage, usize::from(self.cx.index));
-        let streams = self
-            .cx
-            .main_logs()
-            .filter(|(shard, _)| shard.kind == ShardKind::Stream);
-        let unopened = self
-            .follower
-            .streams()
-            .filter(|(shard, _)| self.cx.find_main_log(shard).is_none());
-        let records = streams
-            .chain(unopened)
-            .map(|(_, log)| storage.durable_tail(log).saturating_sub(storage.base(log)));
         let health = state.metrics().health(core);
         let scrub = storage.scrub_status();
         let owed_bytes = storage.owed_bytes();
@@ -92,13 +102,10 @@ impl<H: Host> EventLoop<H> {
         health
             .storage_damaged_segments
             .set(scrub.damaged_segments.len() as u64);
-        let held = self.cx.routes.shards_on(self.cx.index);
-        health.core_shards.set(held.count() as u64);
-        health.stream_records.set(records.sum());
+        health.stream_records.set(tally.stream_records);
         health.shard_failures.set(snapshot.failures.len() as u64);
-        let waiting = self.leader.held_requests()
-            + self.logs.waiting_stream_requests()
-            + self.cx.deferred_requests();
+        let waiting =
+            self.leader.held_requests() + tally.waiting_requests + self.cx.deferred_requests();
         health.requests_waiting.set(waiting as u64);
         let is_retention_waiting = self.cx.agreed.latest.is_retention_waiting();
         health.retention_waiting.set(is_retention_waiting.into());
@@ -109,42 +116,32 @@ impl<H: Host> EventLoop<H> {
         let has_room = headroom > 0 || stats.ready_segments + stats.spare_segments > 0;
         let is_full = storage.is_full() || !has_room;
         state.is_full[core].store(is_full, std::sync::atomic::Ordering::Relaxed);
-        state.publish_with_followers(core, snapshot, followers);
+        state.publish_with_followers(core, tally.began, snapshot, tally.leader.followers);
     }
 
-    fn list_lag(&mut self, followers: Vec<FollowerLag>) {
-        let mut lag = CoreLag {
-            followers,
-            subscribers: self.clients.subscriptions().cursors(&self.cx),
-            ..CoreLag::default()
-        };
-        self.groups.list_lag(
-            &mut self.leader.with(&mut self.cx),
-            &mut self.caches,
-            &mut lag,
-        );
-        self.cx.state.lag().answer(self.cx.index, lag);
+    fn answer_inquiries(&self, tally: &mut Tally) {
+        let (state, core) = (&self.cx.state, self.cx.index);
+        state.inquiries().answer(|shard| self.describe_log(shard));
+        if let Some(mut lag) = tally.lag.take() {
+            lag.subscribers = self.clients.subscriptions().cursors(&self.cx);
+            state.lag().answer(core, lag);
+        }
+        if let Some(sizes) = tally.sizes.take() {
+            state.sizes().answer(core, sizes);
+        }
+        if let Some(logs) = tally.logs.take() {
+            state.logs().answer(core, logs.into_iter().collect());
+        }
     }
 
-    fn list_logs(&self) {
-        let rows = self.cx.held_shards().filter_map(|(shard, logs)| {
-            let mut row = self.describe_log(shard).filter(Value::is_object)?;
-            let bytes = logs.iter().map(|log| self.cx.storage.stored_bytes(*log));
-            row["stored_bytes"] = bytes.sum::<u64>().into();
-            Some((shard.to_string(), row))
-        });
-        let rows = rows.collect();
-        self.cx.state.logs().answer(self.cx.index, rows);
-    }
-
-    fn list_sizes(&self) {
-        let storage = &self.cx.storage;
-        let sizes = self.cx.held_shards().map(|(shard, logs)| {
-            let bytes = logs.iter().map(|log| storage.stored_bytes(*log));
-            (std::sync::Arc::clone(shard), bytes.sum())
-        });
-        let sizes = sizes.filter(|(_, bytes)| *bytes > 0).collect();
-        self.cx.state.sizes().answer(self.cx.index, sizes);
+    /// Counting visits every route, so it is done only after a new catalog.
+    fn count_shards(&mut self) {
+        let cx = &self.cx;
+        if self.reporting.counted_routes.replace(cx.routes_version) != Some(cx.routes_version) {
+            let count = cx.routes.shards_on(cx.index).count();
+            let health = cx.state.metrics().health(cx.index.into());
+            health.core_shards.set(count as u64);
+        }
     }
 
     /// Null if this broker has no log of the shard.
@@ -227,42 +224,6 @@ impl<H: Host> EventLoop<H> {
         m.storage_free_bytes.set(stats.free_bytes);
     }
 
-    fn shard_snapshots(&self) -> Vec<ShardSnapshot> {
-        self.cx
-            .main_logs()
-            .filter(|(shard, _)| !self.follower.lists(shard))
-            .take(MAX_LISTED_SHARDS)
-            .map(|(shard, log)| {
-                let route = self.cx.routes.shard(shard);
-                let role = match route {
-                    Some(route) if route.is_local => "leader",
-                    Some(route) if route.is_follower => "follower",
-                    _ => "none",
-                };
-                let led = self.leader.status(shard);
-                let mark = led.and_then(|(mark, _)| mark);
-                let opening = led.map(|(_, opening)| opening.to_owned());
-                ShardSnapshot {
-                    shard: format!("{shard:#}"),
-                    role: role.to_owned(),
-                    generation: route.map_or(0, |route| route.generation.0),
-                    base_offset: self.cx.storage.base(log),
-                    next_offset: self.cx.storage.tail(log),
-                    durable_offset: self.cx.storage.durable_tail(log),
-                    matched_offset: None,
-                    mark,
-                    opening,
-                    in_sync: self.leader.in_sync(shard),
-                }
-            })
-            .chain(
-                self.follower
-                    .snapshots(&self.cx.storage)
-                    .take(MAX_LISTED_SHARDS),
-            )
-            .collect()
-    }
-
     fn storage_snapshot(&self) -> StorageSnapshot {
         let stats = self.cx.storage.stats();
         StorageSnapshot {
@@ -312,11 +273,12 @@ impl<H: Host> EventLoop<H> {
         known.chain(segments)
     }
 
-    fn failures(&self) -> Vec<ShardFailure> {
+    /// `halted` are the failures that the sweep has found.
+    fn failures(&self, halted: Vec<ShardFailure>) -> Vec<ShardFailure> {
         let mut failures: Vec<ShardFailure> = self.cx.shard_failures().cloned().collect();
         failures.extend(self.leader.failures());
+        failures.extend(halted);
         failures.extend(self.report_losses().into_iter().take(MAX_LISTED_SHARDS));
-        failures.extend(self.follower.failures());
         failures.extend(self.damage_failures());
         if let Some(why) = self.cx.storage.failure() {
             failures.push(ShardFailure {

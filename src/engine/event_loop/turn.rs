@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::context::{of_public, Control, CoreMessage, Ticket, Timer};
+use super::context::{of_public, Control, CoreMessage, Slice, Ticket, Timer};
 use super::links::Fetcher;
 use crate::event_loop::host::{Host, Mesh, Network, Storage};
 use crate::event_loop::internal_fault::internal_fault;
@@ -40,16 +40,15 @@ impl<H: Host> EventLoop<H> {
         self.cx.tick_leases();
         self.cx.renew_slices();
         self.cx.metrics.loop_turns.inc();
-        let is_housekeeping = self.cx.now >= self.report_at;
 
         let mut is_busy = self.read_network();
         is_busy |= self.read_other_threads();
-        self.complete_io_and_timers(is_housekeeping);
+        let slice = self.complete_io_and_timers();
         is_busy |= self.run_queues();
         is_busy |= self.commit_and_send();
 
-        if is_housekeeping && H::PUBLISHES_STATUS {
-            self.report();
+        if let Some(slice) = slice.filter(|_| H::PUBLISHES_STATUS) {
+            self.report_slice(&slice);
         }
         let took = (self.cx.host.now() - self.cx.now).as_micros() as u64;
         if took > self.cx.metrics.longest_turn_us.get() {
@@ -90,7 +89,8 @@ impl<H: Host> EventLoop<H> {
     }
 
     /// Step 3. Timers and slow deadlines come after all other input, so that nothing times out whose answer has arrived.
-    fn complete_io_and_timers(&mut self, is_housekeeping: bool) {
+    /// Returns the shards that housekeeping has visited, if a slice was due.
+    fn complete_io_and_timers(&mut self) -> Option<Slice> {
         self.take_completions();
         // Writes that have waited for these completions join this turn's commit.
         self.serve_deferred();
@@ -99,12 +99,27 @@ impl<H: Host> EventLoop<H> {
             self.on_timer(timer);
             self.dispatch();
         }
+        let is_housekeeping = self.cx.now >= self.housekeep_at;
         if is_housekeeping || self.reused.has_news {
             self.retry_catalog();
         }
         if is_housekeeping {
+            self.housekeep_at = self.cx.now + self.cx.limits.housekeeping_period;
+        }
+        let is_slice_due = self.cx.now >= self.sweep.due_at();
+        let slice = is_slice_due.then(|| self.sweep.take_slice(&self.cx, self.housekeep_at));
+        // The round enters the tenants' stored bytes in the ledger, so their sum is completed before it.
+        if let Some(slice) = &slice {
+            self.weigh_shards(slice);
+        }
+        if is_housekeeping {
             self.housekeep();
         }
+        // The shards come after the round, which has looked for faults of the storage.
+        if let Some(slice) = &slice {
+            self.housekeep_shards(slice);
+        }
+        slice
     }
 
     /// Step 4. Each queue runs once, after all input, so that what the turn has added to it leaves together.
@@ -196,9 +211,8 @@ impl<H: Host> EventLoop<H> {
         self.leader.has_catch_up_to_resume()
     }
 
-    /// Checks the slow deadlines.
+    /// A round of housekeeping: checks the slow deadlines. Work for every shard belongs in [`Self::housekeep_shards`].
     fn housekeep(&mut self) {
-        self.report_at = self.cx.now + self.cx.limits.housekeeping_period;
         self.links.survey(&mut self.cx);
         self.account_for_tenants();
         self.check_isolation();
@@ -214,10 +228,25 @@ impl<H: Host> EventLoop<H> {
         self.clients.release_reservations();
         self.forwards.housekeep();
         self.backups.housekeep(&self.cx);
-        self.logs.housekeep(&mut self.leader.with(&mut self.cx));
+        self.cx.find_floors();
         self.caches.housekeep(&mut self.leader.with(&mut self.cx));
         self.groups.housekeep(&mut self.cx);
-        for follower in self.leader.housekeep(&mut self.cx) {
+        self.leader.housekeep(&mut self.cx);
+    }
+
+    /// Checks the slow deadlines of these shards and their logs.
+    fn housekeep_shards(&mut self, slice: &Slice) {
+        let logs = self.cx.logs_of_shards(&slice.shards);
+        self.repair_stuck_replicas(&slice.shards);
+        self.logs
+            .housekeep(&mut self.leader.with(&mut self.cx), &logs);
+        if slice.is_last {
+            self.logs.report_obstacles(&self.cx);
+        }
+        self.caches
+            .housekeep_logs(&mut self.leader.with(&mut self.cx), &logs);
+        self.groups.drop_idle(&mut self.cx, &slice.shards);
+        for follower in self.leader.housekeep_shards(&mut self.cx, &slice.shards) {
             self.links.connect(&mut self.cx, &follower);
         }
     }
@@ -228,7 +257,7 @@ impl<H: Host> EventLoop<H> {
         let due = due.map(|at| self.cx.started + Duration::from_micros(at.as_micros()));
         let review = (self.cx.stop.has_begun()).then(|| self.cx.now + super::stop::REVIEW_PERIOD);
         let deadlines = due.into_iter().chain(self.cx.next_resume()).chain(review);
-        deadlines.fold(self.report_at, Instant::min)
+        deadlines.fold(self.housekeep_at.min(self.sweep.due_at()), Instant::min)
     }
 
     fn take_messages(&mut self) -> bool {

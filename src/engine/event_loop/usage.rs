@@ -1,20 +1,22 @@
 //! Once a second a core enters what its tenants use in the broker's ledger, and takes their new allowances.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use felix_uring_protocol::ids::ShardId;
 use storage_uring::LogRef;
 
 use crate::event_loop::host::{Host, Storage};
 use crate::shared::usage::Sample;
 
 use super::caches::Caches;
-use super::context::Context;
+use super::context::{Context, Slice};
 use super::logs::Logs;
 use super::EventLoop;
 
-/// Rounds between two sums of the stored bytes while no quota depends on them.
-const ROUNDS_BETWEEN_WEIGHINGS: u32 = 4;
+/// Sweeps between two sums of the stored bytes while no quota depends on them.
+const SWEEPS_BETWEEN_WEIGHINGS: u32 = 4;
 
 /// What a log counts for in its tenant's quota. Bytes that only wait for compaction or retention do not count: both are
 /// driven by further writes, which a full quota would refuse for good.
@@ -28,7 +30,6 @@ fn counted_bytes(cx: &Context<impl Host>, caches: &Caches, logs: &Logs, log: Log
 
 impl<H: Host> EventLoop<H> {
     pub(super) fn account_for_tenants(&mut self) {
-        self.weigh_tenants();
         let cx = &mut self.cx;
         let mut meters = Vec::from_iter(cx.meters.by_tenant.values().cloned());
         // The order of a hash table must not decide what the simulator does.
@@ -47,57 +48,85 @@ impl<H: Host> EventLoop<H> {
             cx.state.usage.ledger().end_round(cx.agreed.now, exists);
             self.links.ask_for_usage(cx);
         }
-        self.sample_streams();
     }
 
-    /// Adds up the bytes of the shards that this core leads.
-    fn weigh_tenants(&mut self) {
+    /// Adds up the bytes of the shards that this core leads, for their tenants' quotas and for an operator's question.
+    pub(super) fn weigh_shards(&mut self, slice: &Slice) {
+        if slice.is_first {
+            self.begin_weighing();
+        }
+        if self.cx.meters.weights.is_some() || self.cx.meters.sample.is_some() {
+            for shard in &slice.shards {
+                self.weigh_shard(shard);
+            }
+        }
+        let is_weighing = self.cx.meters.weights.is_some();
+        if slice.is_last {
+            self.finish_weighing();
+            self.sample_streams();
+        }
+        if is_weighing {
+            self.load_full_tenants(&slice.shards);
+        }
+    }
+
+    fn begin_weighing(&mut self) {
         let cx = &mut self.cx;
         let mut quotas = cx.routes.tenants_with_quotas();
         let is_needed = quotas.any(|(_, it)| it.stored_bytes.is_some());
-        drop(quotas);
-        if !is_needed && cx.meters.rounds_to_weighing > 0 {
-            cx.meters.rounds_to_weighing -= 1;
-            return;
-        }
-        cx.meters.rounds_to_weighing = ROUNDS_BETWEEN_WEIGHINGS;
-        let mut sums = std::collections::BTreeMap::new();
-        for (shard, logs) in cx.held_shards().filter(|(shard, _)| cx.is_leader(shard)) {
-            let bytes = logs
-                .iter()
-                .map(|log| counted_bytes(cx, &self.caches, &self.logs, *log));
-            *sums.entry(&shard.tenant).or_insert(0) += bytes.sum::<u64>();
-        }
-        let sums = Vec::from_iter(sums.into_iter().map(|(it, sum)| (it.clone(), sum)));
-        for meter in cx.meters.by_tenant.values() {
-            meter.stored_bytes.set(0);
-        }
-        for (tenant, bytes) in sums {
-            cx.meter(&tenant).stored_bytes.set(bytes);
-        }
-        // A log counts whole until it is loaded, and the writes that would load it are refused.
-        let is_full = |tenant| {
-            cx.meters
-                .by_tenant
-                .get(tenant)
-                .is_some_and(|it| it.is_full())
-        };
-        let shards = cx.held_shards().filter(|(it, _)| is_full(&it.tenant));
-        for shard in Vec::from_iter(shards.map(|(it, _)| Arc::clone(it))) {
-            self.caches.load_stored(&mut self.leader.with(cx), &shard);
+        if is_needed || cx.meters.sweeps_to_weighing == 0 {
+            cx.meters.sweeps_to_weighing = SWEEPS_BETWEEN_WEIGHINGS;
+            cx.meters.weights = Some(BTreeMap::new());
+        } else {
+            cx.meters.sweeps_to_weighing -= 1;
         }
     }
 
-    /// An operator's question is answered with the traffic between two rounds.
+    fn weigh_shard(&mut self, shard: &ShardId) {
+        let cx = &mut self.cx;
+        if !cx.is_leader(shard) {
+            return;
+        }
+        let logs = cx.held_logs(shard).iter();
+        let bytes = logs
+            .map(|log| counted_bytes(cx, &self.caches, &self.logs, *log))
+            .sum();
+        if let Some(weights) = &mut cx.meters.weights {
+            *weights.entry(shard.tenant.clone()).or_insert(0) += bytes;
+        }
+        if let Some(sample) = &mut cx.meters.sample {
+            sample.add_stored(shard, bytes);
+        }
+    }
+
+    fn finish_weighing(&mut self) {
+        let cx = &mut self.cx;
+        let Some(weights) = cx.meters.weights.take() else {
+            return;
+        };
+        for meter in cx.meters.by_tenant.values() {
+            meter.stored_bytes.set(0);
+        }
+        for (tenant, bytes) in weights {
+            cx.meter(&tenant).stored_bytes.set(bytes);
+        }
+    }
+
+    /// A log counts whole until it is loaded, and a full quota refuses the writes that would load it.
+    fn load_full_tenants(&mut self, shards: &[Arc<ShardId>]) {
+        for shard in shards {
+            let meter = self.cx.meters.by_tenant.get(&shard.tenant);
+            if meter.is_some_and(|meter| meter.is_full()) {
+                self.caches
+                    .load_stored(&mut self.leader.with(&mut self.cx), shard);
+            }
+        }
+    }
+
+    /// An operator's question is answered with the traffic between the ends of two sweeps.
     fn sample_streams(&mut self) {
         let cx = &mut self.cx;
         if let Some(mut sample) = cx.meters.sample.take() {
-            for (shard, logs) in cx.held_shards().filter(|(shard, _)| cx.is_leader(shard)) {
-                let bytes = logs
-                    .iter()
-                    .map(|log| counted_bytes(cx, &self.caches, &self.logs, *log));
-                sample.add_stored(shard, bytes.sum());
-            }
             sample.end(cx.mono);
             cx.state.usage.samples().answer(cx.index, sample);
         } else if cx.state.usage.samples().awaits(cx.index, cx.now) {

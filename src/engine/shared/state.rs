@@ -224,18 +224,20 @@ impl SharedState {
     /// Replaces what is known of core `index`; a core that does not exist is a bug of the caller
     /// and is ignored here, where nothing could be done about it.
     pub fn publish_core(&self, index: usize, snapshot: CoreSnapshot) {
-        self.publish_with_followers(index, snapshot, Vec::new());
+        self.publish_with_followers(index, Instant::now(), snapshot, Vec::new());
     }
 
+    /// `at` is when the oldest part of the snapshot was taken.
     pub(crate) fn publish_with_followers(
         &self,
         index: usize,
+        at: Instant,
         snapshot: CoreSnapshot,
         followers: Vec<FollowerLag>,
     ) {
         if let Some(slot) = self.cores.get(index) {
             *lock(slot) = Some(Published {
-                at: Instant::now(),
+                at,
                 snapshot,
                 followers,
             });

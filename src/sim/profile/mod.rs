@@ -13,6 +13,8 @@ mod host;
 mod members;
 #[cfg(test)]
 mod reservation_tests;
+#[cfg(test)]
+mod sweep_tests;
 mod workers;
 
 use std::hint::black_box;

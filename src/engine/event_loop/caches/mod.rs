@@ -350,19 +350,26 @@ impl Caches {
         }
     }
 
-    /// Refuses requests that waited too long for a load, deletes expired keys, starts a compaction.
-    pub(super) fn housekeep(&mut self, cx: &mut Leading<impl Host>) {
-        let caches = self.caches.values_mut();
-        for loading in caches.filter_map(|cache| cache.loading.as_mut()) {
-            loading.refuse_if_late(cx);
+    /// Refuses the requests that waited too long for one of `logs` to load, and deletes their expired keys.
+    pub(super) fn housekeep_logs(&mut self, cx: &mut Leading<impl Host>, logs: &[LogRef]) {
+        for log in logs {
+            if let Some(loading) = self.caches.get_mut(log).and_then(|it| it.loading.as_mut()) {
+                loading.refuse_if_late(cx);
+            }
         }
+        if !cx.is_draining {
+            self.start_expiry(cx, logs);
+        }
+    }
+
+    /// Starts a compaction, and serves the writes that have waited for one.
+    pub(super) fn housekeep(&mut self, cx: &mut Leading<impl Host>) {
         self.preloads.openings = None;
         let (m, total) = (&cx.metrics, &self.memory);
         m.cache_keys.set(total.keys as u64);
         m.cache_index_bytes.set(total.index_bytes.total() as u64);
         m.cache_value_bytes.set(total.value_bytes.total() as u64);
         if !cx.is_draining {
-            self.start_expiry(cx);
             self.plan_compactions(cx);
         }
         self.release_writes(cx, true);

@@ -103,12 +103,15 @@ impl Caches {
         }
     }
 
-    pub(super) fn start_expiry(&mut self, cx: &Leading<impl Host>) {
+    pub(super) fn start_expiry(&mut self, cx: &Leading<impl Host>, logs: &[LogRef]) {
         let Some(now_ms) = self.deletion_time_ms(cx) else {
             return;
         };
         let mut due = Vec::new();
-        for (log, cache) in &mut self.caches {
+        for log in logs {
+            let Some(cache) = self.caches.get_mut(log) else {
+                continue;
+            };
             if cache
                 .index
                 .values()

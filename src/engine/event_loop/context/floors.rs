@@ -61,11 +61,10 @@ impl<H: Host> Context<H> {
             .map_or(0, |it| it.before)
     }
 
-    /// The logs that still store records below the floor of their newest trim.
-    pub(crate) fn logs_to_trim(&self) -> Vec<LogRef> {
-        let logs = self.floors.by_log.keys().copied();
-        logs.filter(|log| self.newest_floor(*log) > self.storage.base(*log))
-            .collect()
+    /// Whether the log still stores records below the floor of its newest trim.
+    pub(crate) fn is_trim_pending(&self, log: LogRef) -> bool {
+        let floor = self.newest_floor(log);
+        floor > 0 && floor > self.storage.base(log)
     }
 
     /// Whether the log's trims are known. If not, a search runs, and [`Self::handle_floor_read`] reports its end.

@@ -1,5 +1,6 @@
 //! The logs that this core holds, whatever its role in their shards: their sizes, and their use of a full disk.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use felix_uring_protocol::catalog::NameMap;
@@ -21,6 +22,8 @@ const LEADERS_KNOW_AFTER: u32 = FULL_AFTER + 2;
 #[derive(Default)]
 pub(super) struct Held {
     by_shard: NameMap<Arc<ShardId>, Vec<LogRef>>,
+    /// The same shards, in an order in which a sweep can resume while shards come and go.
+    pub in_order: BTreeSet<Arc<ShardId>>,
     kinds: NameMap<LogRef, (LogKind, Tenant)>,
     full_rounds: u32,
 }
@@ -36,6 +39,7 @@ impl Held {
             }
         }
         self.by_shard.remove(shard);
+        self.in_order.remove(shard);
         true
     }
 }
@@ -46,6 +50,7 @@ impl<H: Host> Context<H> {
         if self.held.kinds.insert(log, (kind, tenant)).is_none() {
             let logs = self.held.by_shard.entry(Arc::clone(shard));
             logs.or_default().push(log);
+            self.held.in_order.insert(Arc::clone(shard));
         }
     }
 

@@ -30,8 +30,10 @@ pub struct Meters {
     pub by_tenant: NameMap<TenantId, Rc<Meter>>,
     /// The traffic by stream, while an operator asks for it.
     pub sample: Option<Sample>,
-    /// Rounds of housekeeping until the stored bytes are added up again.
-    pub rounds_to_weighing: u32,
+    /// Sweeps until the stored bytes are added up again.
+    pub sweeps_to_weighing: u32,
+    /// The stored bytes by tenant, while a sweep adds them up.
+    pub weights: Option<std::collections::BTreeMap<TenantId, u64>>,
 }
 
 /// One tenant on one core.

@@ -19,6 +19,7 @@ mod runs;
 mod slots;
 mod storage;
 mod streams;
+mod sweep;
 mod tenants;
 mod timers;
 mod waiter;
@@ -56,6 +57,7 @@ pub(super) use slots::{slot_of, Slots};
 pub(super) use storage::{
     clip, log_name, BackupRead, Fetch, ReadResult, Reader, StreamWrite, Writer,
 };
+pub(super) use sweep::{Slice, Sweep};
 pub(super) use timers::{Alarm, Timer};
 pub(super) use waiter::*;
 

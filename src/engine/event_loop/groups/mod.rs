@@ -36,6 +36,8 @@ use super::context::{Alarm, Context, Failure, GroupKey, GroupWork, Slots, Ticket
 use super::host::{Decision, Host, Storage};
 use super::replication::Leading;
 
+pub(super) use report::GroupTally;
+
 /// Requests of one core that wait for the logs of their groups, and for how long.
 const MAX_WAITING: usize = 1024;
 const MAX_WAIT: Duration = Duration::from_secs(2);
@@ -214,13 +216,11 @@ impl Groups {
         }
     }
 
-    /// Refuses requests that waited too long for a load, and drops idle groups.
+    /// Refuses requests that waited too long for a load.
     pub(super) fn housekeep(&mut self, cx: &mut Context<impl Host>) {
         let now = cx.now;
         self.refuse_waiting(cx, Failure::NotReady, |it| now >= it.since + MAX_WAIT);
-        self.drop_idle(cx);
-        cx.metrics.groups.set(self.running.total() as u64);
-        cx.metrics.group_held.set(self.held.total() as u64);
+        self.are_all_in_use = false;
     }
 
     /// The broker stops: polls no longer wait for records, and acks and claims are stored at once.
@@ -283,6 +283,9 @@ impl Groups {
         let Some(mut running) = self.shards.get_mut(shard).and_then(|it| it.remove(group)) else {
             return;
         };
+        if self.shards.get(shard).is_some_and(BTreeMap::is_empty) {
+            self.shards.remove(shard);
+        }
         self.running.release(running.tenant, 1);
         self.held.release(running.tenant, running.held);
         self.kept_bytes -= running.ahead.kept_bytes();

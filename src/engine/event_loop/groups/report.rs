@@ -22,32 +22,57 @@ const MAX_LOADS: usize = 256;
 /// Between two updates of the gauge of the largest lag.
 const LAG_PERIOD: Duration = Duration::from_secs(5);
 
-impl Groups {
-    /// Keeps the gauges of the largest lag and of dead letters current. Call it for each report.
-    pub(crate) fn measure_lag(&mut self, cx: &mut Leading<impl Host>, caches: &mut Caches) {
-        if cx.mono < self.lag_due {
-            return;
-        }
-        self.lag_due = cx.mono + LAG_PERIOD;
-        let mut largest = 0;
-        self.each_lag(cx, caches, &mut CoreLag::default(), |_, _, backlog| {
-            largest = backlog.lag.max(largest)
-        });
-        let dead_letters = count_dead_letters(cx, caches);
+/// What a report has gathered for the gauges of the groups so far.
+#[derive(Default)]
+pub(crate) struct GroupTally {
+    largest_lag: u64,
+    dead_letters: u64,
+    /// Counts the shards whose logs are being loaded.
+    loads: CoreLag,
+}
+
+impl GroupTally {
+    pub(crate) fn report(&self, cx: &Context<impl Host>) {
         let health = cx.state.metrics().health(cx.index.into());
-        health.group_lag_records.set(largest);
-        health.group_dead_letter_records.set(dead_letters);
+        health.group_lag_records.set(self.largest_lag);
+        health.group_dead_letter_records.set(self.dead_letters);
+    }
+}
+
+impl Groups {
+    /// Call it when a report begins. `None` unless that report is to update the gauges.
+    pub(crate) fn begin_tally(&mut self, cx: &Context<impl Host>) -> Option<GroupTally> {
+        (cx.mono >= self.lag_due).then(|| {
+            self.lag_due = cx.mono + LAG_PERIOD;
+            GroupTally::default()
+        })
     }
 
-    /// Adds the groups and the ends of the streams that this core serves.
+    pub(crate) fn tally(
+        &self,
+        cx: &mut Leading<impl Host>,
+        caches: &mut Caches,
+        shards: &[Arc<ShardId>],
+        tally: &mut GroupTally,
+    ) {
+        self.each_lag(cx, caches, shards, &mut tally.loads, |_, _, backlog| {
+            tally.largest_lag = backlog.lag.max(tally.largest_lag)
+        });
+        // Only listings need the ends of the streams.
+        tally.loads.ends.clear();
+        tally.dead_letters += count_dead_letters(cx, caches, shards);
+    }
+
+    /// Adds the groups and the ends of those of `shards` that this core serves.
     pub(crate) fn list_lag(
         &self,
         cx: &mut Leading<impl Host>,
         caches: &mut Caches,
+        shards: &[Arc<ShardId>],
         lag: &mut CoreLag,
     ) {
         let mut groups = Vec::new();
-        self.each_lag(cx, caches, lag, |shard, group, backlog| {
+        self.each_lag(cx, caches, shards, lag, |shard, group, backlog| {
             groups.push(GroupLag {
                 shard: Arc::clone(shard),
                 group: group.to_owned(),
@@ -60,15 +85,17 @@ impl Groups {
         lag.groups.append(&mut groups);
     }
 
-    /// Gives `each` the shard, name and backlog of every group, and `lag` the ends of the streams.
+    /// Gives `each` the shard, name and backlog of every group of `shards`, and `lag` the ends of the streams.
     fn each_lag(
         &self,
         cx: &mut Leading<impl Host>,
         caches: &mut Caches,
+        shards: &[Arc<ShardId>],
         lag: &mut CoreLag,
         mut each: impl FnMut(&Arc<ShardId>, &str, Backlog),
     ) {
-        for route in Arc::clone(&cx.routes).shards_on(cx.index) {
+        let routes = Arc::clone(&cx.routes);
+        for route in shards.iter().filter_map(|shard| routes.shard(shard)) {
             let shard = &route.shard_id;
             if !route.is_local || shard.kind != ShardKind::Stream {
                 continue;
@@ -197,10 +224,16 @@ impl Backlog {
     }
 }
 
-/// The dead letters of the shards that this core leads, as far as [`Groups::each_lag`] has had their logs loaded.
-fn count_dead_letters(cx: &mut Leading<impl Host>, caches: &Caches) -> u64 {
+/// The dead letters of those of `shards` that this core leads, as far as [`Groups::each_lag`] has had their logs
+/// loaded.
+fn count_dead_letters(
+    cx: &mut Leading<impl Host>,
+    caches: &Caches,
+    shards: &[Arc<ShardId>],
+) -> u64 {
     let mut count = 0;
-    for route in Arc::clone(&cx.routes).shards_on(cx.index) {
+    let routes = Arc::clone(&cx.routes);
+    for route in shards.iter().filter_map(|shard| routes.shard(shard)) {
         let Some(letters) = letters_of(caches, &route.shard_id) else {
             continue;
         };

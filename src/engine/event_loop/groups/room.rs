@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::limits::{Limit, MAX_GROUPS_PER_CORE, MAX_GROUP_HELD_PER_CORE};
 use felix_uring_protocol::machines::cache::CacheLog;
 use felix_uring_protocol::machines::shares::Tenant;
@@ -71,23 +72,23 @@ impl Groups {
         has_room(self)
     }
 
-    /// Drops the groups that are idle or do not exist, and the records that slow ones have read ahead.
-    pub(super) fn drop_idle(&mut self, cx: &mut Context<impl Host>) {
-        self.are_all_in_use = false;
-        self.kept_bytes = 0;
-        let mut idle = Vec::new();
-        for (shard, groups) in &mut self.shards {
-            for (group, running) in groups {
+    /// Drops the groups of `shards` that are idle or do not exist, and the records that slow ones have read ahead.
+    pub(crate) fn drop_idle(&mut self, cx: &mut Context<impl Host>, shards: &[Arc<ShardId>]) {
+        for shard in shards {
+            let mut idle = Vec::new();
+            for (group, running) in self.shards.get_mut(shard).into_iter().flatten() {
+                self.kept_bytes -= running.ahead.kept_bytes();
                 running.ahead.expire(cx.mono);
                 self.kept_bytes += running.ahead.kept_bytes();
                 if running.machine.is_idle(cx.mono) {
                     idle.push((Arc::clone(shard), Arc::clone(group)));
                 }
             }
+            for key in &idle {
+                self.end(cx, key);
+            }
         }
-        for key in &idle {
-            self.end(cx, key);
-        }
-        self.shards.retain(|_, groups| !groups.is_empty());
+        cx.metrics.groups.set(self.running.total() as u64);
+        cx.metrics.group_held.set(self.held.total() as u64);
     }
 }

@@ -6,6 +6,7 @@
 //! Bound: each shard has one read or one append of copies in flight.
 
 use std::sync::atomic::Ordering;
+use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
@@ -37,6 +38,13 @@ impl Written {
     fn take(&mut self, log: LogRef) -> u64 {
         self.0.get_mut(log.index()).map_or(0, std::mem::take)
     }
+}
+
+/// The logs whose retention is held back, as far as the current sweep has come.
+#[derive(Default)]
+pub(super) struct Obstacles {
+    count: u64,
+    first: Option<(Arc<ShardId>, Obstacle)>,
 }
 
 /// Retention or a head trim would delete the records below this offset.
@@ -125,8 +133,8 @@ impl Indexed {
 }
 
 impl Logs {
-    /// Lets retention go on wherever it is due.
-    pub(super) fn carry_all(&mut self, cx: &mut Leading<impl Host>) {
+    /// Lets retention go on in those of `logs` where it is due.
+    pub(super) fn carry_due(&mut self, cx: &mut Leading<impl Host>, logs: &[LogRef]) {
         let is_due = |&(shard, log): &(_, LogRef)| {
             due(cx, log) > cx.storage.base(log)
                 && !self.indexes.by_log.contains_key(&log)
@@ -134,7 +142,9 @@ impl Logs {
                 && (cx.open_generation(shard).is_some() || cx.storage.is_settled(log))
                 && cx.check_settled(log).is_ok()
         };
-        let routes = cx.main_logs().map(|(shard, log)| (&**shard, log));
+        let routes = logs
+            .iter()
+            .filter_map(|&log| Some((&**cx.shard_of(log)?, log)));
         let led = routes.filter(is_due).filter_map(|(shard, log)| {
             let route = cx.routes.shard(shard).filter(|route| route.is_local)?;
             Some((log, route.generation))
@@ -143,7 +153,10 @@ impl Logs {
             self.indexes.open(cx, log, generation);
         }
         let mut held = Vec::new();
-        for (log, indexed) in &mut self.indexes.by_log {
+        for log in logs {
+            let Some(indexed) = self.indexes.by_log.get_mut(log) else {
+                continue;
+            };
             indexed.carry.on_tick(cx.mono, self.written.take(*log));
             let base = cx.storage.base(*log);
             match indexed.carry.hold() {
@@ -154,7 +167,7 @@ impl Logs {
             }
         }
         held.into_iter().for_each(|log| self.carry(cx, log));
-        self.report_obstacles(cx);
+        self.count_obstacles(cx, logs);
     }
 
     /// The size to which its byte limit trims a led stream's log, with the copies of its state. `None` if it has no such
@@ -172,15 +185,24 @@ impl Logs {
         Some(retention.bytes.saturating_add(copied))
     }
 
-    fn report_obstacles(&mut self, cx: &Context<impl Host>) {
-        let all = self.indexes.by_log.iter();
-        let mut held = all.filter_map(|(log, it)| Some((cx.shard_of(*log)?, it.carry.obstacle()?)));
-        let first = held.next();
-        let shards = first.map_or(0, |_| 1 + held.count() as u64);
-        cx.metrics.retention_held_shards.set(shards);
+    fn count_obstacles(&mut self, cx: &Context<impl Host>, logs: &[LogRef]) {
+        let held = logs.iter().filter_map(|log| {
+            let obstacle = self.indexes.by_log.get(log)?.carry.obstacle()?;
+            Some((Arc::clone(cx.shard_of(*log)?), obstacle))
+        });
+        for found in held {
+            self.obstacles.count += 1;
+            self.obstacles.first.get_or_insert(found);
+        }
+    }
+
+    /// Call it at the end of each sweep.
+    pub(crate) fn report_obstacles(&mut self, cx: &Context<impl Host>) {
+        let Obstacles { count, first } = std::mem::take(&mut self.obstacles);
+        cx.metrics.retention_held_shards.set(count);
         if let Some((shard, obstacle)) = first {
             if self.held_warning.is_due(cx.now, WARNING_PERIOD) {
-                tracing::warn!(%shard, shards, "retention is held back: {}", obstacle.text());
+                tracing::warn!(%shard, shards = count, "retention is held back: {}", obstacle.text());
             }
         }
     }

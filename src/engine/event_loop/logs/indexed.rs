@@ -430,20 +430,28 @@ impl Logs {
             .sum()
     }
 
+    pub(crate) fn requests_waiting_at(&self, log: LogRef) -> usize {
+        self.indexes
+            .by_log
+            .get(&log)
+            .map_or(0, |it| it.waiting.len())
+    }
+
     /// Refuses requests that have waited too long, frees deleted keys if memory is short, and lets retention go on.
-    pub(crate) fn housekeep(&mut self, cx: &mut Leading<impl Host>) {
+    pub(crate) fn housekeep(&mut self, cx: &mut Leading<impl Host>, logs: &[LogRef]) {
         // Nothing wakes a trim that waits for the survey of its followers.
         let is_trim = |it: &StreamRequest| matches!(it.op, StreamOp::Trim(_));
-        let trimming = self
-            .indexes
-            .by_log
-            .iter()
-            .filter(|it| it.1.waiting.iter().any(is_trim));
-        for log in Vec::from_iter(trimming.map(|it| *it.0)) {
-            self.retry_stream_requests(cx, log);
+        for log in logs {
+            let indexed = self.indexes.by_log.get(log);
+            if indexed.is_some_and(|it| it.waiting.iter().any(is_trim)) {
+                self.retry_stream_requests(cx, *log);
+            }
         }
         let Indexes { by_log, memory, .. } = &mut self.indexes;
-        for (log, indexed) in by_log {
+        for log in logs {
+            let Some(indexed) = by_log.get_mut(log) else {
+                continue;
+            };
             // All together, so that no batch overtakes a refused one.
             if indexed
                 .waiting
@@ -468,8 +476,8 @@ impl Logs {
         cx.metrics
             .stream_state_bytes
             .set(memory.state_bytes.total() as u64);
-        self.carry_all(cx);
-        self.delete_trimmed(cx);
+        self.carry_due(cx, logs);
+        self.delete_trimmed(cx, logs);
     }
 }
 

@@ -115,10 +115,12 @@ impl Indexed {
 }
 
 impl Logs {
-    /// Deletes the records below floors, on leaders and followers. Call it in each round of housekeeping.
-    pub(super) fn delete_trimmed(&mut self, cx: &mut Leading<impl Host>) {
-        cx.find_floors();
-        for log in cx.logs_to_trim() {
+    /// Deletes the records below floors, on leaders and followers. Call it for every log in each sweep.
+    pub(super) fn delete_trimmed(&mut self, cx: &mut Leading<impl Host>, logs: &[LogRef]) {
+        for &log in logs {
+            if !cx.is_trim_pending(log) {
+                continue;
+            }
             let Some(shard) = cx.shard_of(log).cloned() else {
                 continue;
             };

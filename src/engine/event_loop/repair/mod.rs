@@ -18,7 +18,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId};
+use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId, ShardId};
 use felix_uring_protocol::machines::repair::Pass;
 use felix_uring_protocol::machines::replication::leader::{ShardLeader, Stuck};
 use felix_uring_protocol::machines::replication::types::logs_of;
@@ -128,15 +128,19 @@ pub(super) enum Input {
 impl<H: Host> EventLoop<H> {
     /// Call it in each round of housekeeping.
     pub(super) fn housekeep_repairs(&mut self) {
-        let (storage, now) = (&self.cx.storage, self.cx.mono);
+        let storage = &self.cx.storage;
         self.repairs
             .logs
             .retain(|(log, _), it| it.has_job || !storage.unreadable(*log).is_empty());
         storage.verify_damaged_segments();
         self.lead_reopened();
         self.find_repairs();
+    }
+
+    /// Starts jobs for the replicas of these shards that replication alone cannot bring back.
+    pub(super) fn repair_stuck_replicas(&mut self, shards: &[Arc<ShardId>]) {
         let mut stuck: BTreeMap<LogRef, (ReplicaLogKey, Vec<Stuck>)> = BTreeMap::new();
-        for (shard, replica) in self.leader.stuck_replicas(now) {
+        for (shard, replica) in self.leader.stuck_replicas(shards, self.cx.mono) {
             let key = ReplicaLogKey {
                 shard,
                 log: replica.log,

@@ -16,8 +16,8 @@ use super::host::{Host, Storage};
 
 pub(super) use follower::Follower;
 pub(super) use leader::{
-    batch_answers, is_slow_to_load, refusal, state_of, Leader, Leading, LinkState, Outgoing,
-    FRAME_COST_BYTES,
+    batch_answers, is_slow_to_load, refusal, state_of, Leader, LeaderTally, Leading, LinkState,
+    Outgoing, FRAME_COST_BYTES,
 };
 
 /// The kind of storage log behind a replicated log.

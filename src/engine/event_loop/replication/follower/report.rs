@@ -4,17 +4,25 @@ use std::sync::Arc;
 
 use felix_uring_protocol::ids::{Generation, ShardId};
 use felix_uring_protocol::machines::replication::follower::FollowerNote;
-use felix_uring_protocol::machines::replication::types::{logs_of, ReplicaLog};
+use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::machines::replication::ReplicaLogKey;
-use storage_uring::LogRef;
 
 use super::super::violation;
-use super::Follower;
+use super::{Follower, Replica};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Storage};
 use crate::shared::{ShardFailure, ShardSnapshot};
 
 impl Follower {
+    /// The replicas of a shard's logs that its leader has asked for.
+    fn replicas_of<'a>(&'a self, shard: &'a Arc<ShardId>) -> impl Iterator<Item = &'a Replica> {
+        logs_of(shard.kind).iter().filter_map(|&log| {
+            let shard = Arc::clone(shard);
+            self.replicas
+                .get(*self.by_key.get(&ReplicaLogKey { shard, log })?)
+        })
+    }
+
     /// Whether [`Self::snapshots`] has the shard's main log, as it does once the leader has asked for it.
     pub(crate) fn lists(&self, shard: &Arc<ShardId>) -> bool {
         let key = ReplicaLogKey {
@@ -37,25 +45,23 @@ impl Follower {
         replica.machine.matched_in_storage(generation)
     }
 
-    /// The replicas that have halted for a broken invariant.
-    pub(crate) fn failures(&self) -> impl Iterator<Item = ShardFailure> + '_ {
-        let replicas = self.replicas.values();
+    /// The shard's replicas that have halted for a broken invariant.
+    pub(crate) fn failures<'a>(
+        &'a self,
+        shard: &'a Arc<ShardId>,
+    ) -> impl Iterator<Item = ShardFailure> + 'a {
+        let replicas = self.replicas_of(shard);
         replicas.filter_map(|it| Some(violation::failure(&it.key.shard, it.machine.violation()?)))
-    }
-
-    pub(crate) fn streams(&self) -> impl Iterator<Item = (&Arc<ShardId>, LogRef)> {
-        let streams = self
-            .replicas
-            .values()
-            .filter(|it| it.key.log == ReplicaLog::Stream);
-        streams.filter_map(|it| Some((&it.key.shard, it.log?)))
     }
 
     pub(crate) fn snapshots<'a>(
         &'a self,
         storage: &'a impl Storage,
+        shard: &'a Arc<ShardId>,
     ) -> impl Iterator<Item = ShardSnapshot> + 'a {
-        let open = self.replicas.values().filter(|replica| !replica.is_closing);
+        let open = self
+            .replicas_of(shard)
+            .filter(|replica| !replica.is_closing);
         open.map(|replica| {
             let state = replica.machine.state();
             ShardSnapshot {

@@ -321,9 +321,7 @@ impl Leader {
         }
     }
 
-    /// Opens shards that a full disk kept closed, and returns the brokers to stay connected to: only
-    /// a new connection shows that the follower of an idle shard came back with less than it had.
-    pub(crate) fn housekeep<H: Host>(&mut self, cx: &mut Context<H>) -> Vec<NodeId> {
+    pub(crate) fn housekeep<H: Host>(&mut self, cx: &mut Context<H>) {
         self.report_closed(cx);
         let is_full = cx.watch_space();
         if cx.is_on_etcd() {
@@ -334,18 +332,32 @@ impl Leader {
             let wait = takeover_wait(cx.limits.lease, true);
             self.followed_at.retain(|_, at| cx.mono < *at + wait);
         }
+    }
+
+    /// Gives up damaged shards, opens those that a full disk kept closed, and returns the brokers to stay connected to:
+    /// only a new connection shows that the follower of an idle shard came back with less than it had.
+    pub(crate) fn housekeep_shards<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        shards: &[Arc<ShardId>],
+    ) -> Vec<NodeId> {
+        let ids = shards.iter().filter_map(|shard| self.by_shard.get(shard));
+        let ids = Vec::from_iter(ids.copied());
+        if cx.is_on_etcd() {
+            self.check_damage(cx, &ids);
+        }
         if cx.is_draining || cx.storage.failure().is_some() {
             return Vec::new();
         }
-        for id in self.shards.tokens() {
+        for &id in &ids {
             let led = self.shards.get(id);
             if led.is_some_and(|led| led.is_in(OpeningPhase::Failed)) && self.fault.is_none() {
                 self.start_machine(cx, id);
             }
             self.check_starts(cx, id);
         }
-        let shards = self.shards.values();
-        let followers: BTreeSet<_> = shards.flat_map(|led| &led.assignment.followers).collect();
+        let led = ids.iter().filter_map(|id| self.shards.get(*id));
+        let followers: BTreeSet<_> = led.flat_map(|led| &led.assignment.followers).collect();
         followers.into_iter().cloned().collect()
     }
 }

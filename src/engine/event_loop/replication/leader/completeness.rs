@@ -16,7 +16,7 @@ use crate::event_loop::host::{Host, Storage};
 const AGE_MARGIN_US: u64 = 5_000_000;
 
 impl Leader {
-    /// Call it in each round of housekeeping.
+    /// Call it in each sweep.
     pub(super) fn check_starts<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
         let Some(led) = self.shards.get(id) else {
             return;

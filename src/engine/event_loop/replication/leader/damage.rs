@@ -11,8 +11,12 @@ use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
 
 impl Leader {
-    pub(crate) fn stuck_replicas(&self, now: MonoTime) -> Vec<(Arc<ShardId>, Stuck)> {
-        let all = self.shards.values().flat_map(|led| {
+    pub(crate) fn stuck_replicas(
+        &self,
+        shards: &[Arc<ShardId>],
+        now: MonoTime,
+    ) -> Vec<(Arc<ShardId>, Stuck)> {
+        let all = self.led_among(shards).flat_map(|led| {
             let stuck = led.machine.iter().flat_map(|it| it.stuck(now));
             stuck.map(|it| (Arc::clone(&led.shard), it))
         });

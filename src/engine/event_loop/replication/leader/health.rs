@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::ids::NodeId;
+use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_protocol::machines::replication::leader::{CursorPhase, FollowerIdx};
 
 use super::{state_of, Leader, LedShard};
@@ -13,61 +13,68 @@ use crate::shared::lag::{FollowerLag, FollowerState};
 
 const SLOWED_LINE_PERIOD: Duration = Duration::from_secs(60);
 
-impl Leader {
-    /// Sets the gauges and lists every follower. Call it once for each report.
-    pub(crate) fn check_followers<H: Host>(
-        &self,
-        cx: &Context<H>,
-        is_reachable: impl Fn(&NodeId) -> bool,
-    ) -> Vec<FollowerLag> {
-        let (mut all, mut under_replicated, mut without_quorum) = (Vec::new(), 0, 0);
-        let mut lagging = 0;
-        for led in self.shards.values() {
-            let (mut replicas, mut working, mut caught_up) = (1, 1, 1);
-            let state = state_of(&cx.routes, &led.shard);
-            for (at, node) in (0..).map(FollowerIdx).zip(&led.assignment.followers) {
-                let follower = led.follower_lag(cx, at, node, is_reachable(node));
-                // A replica that is being added does not count yet.
-                if state.is_none_or(|state| state.replicas.contains(node)) {
-                    replicas += 1;
-                    working += u32::from(follower.state >= FollowerState::Lagging);
-                    caught_up += u32::from(follower.state == FollowerState::CaughtUp);
-                }
-                all.push(follower);
-            }
-            under_replicated += u64::from(caught_up < replicas);
-            lagging += u64::from(caught_up < replicas && working == replicas);
-            without_quorum += u64::from(working <= replicas / 2);
-            for (&(_, log), reported) in led.logs.iter().zip(&led.reported_tails) {
-                reported.set(Some(cx.storage.durable_tail(log)));
-            }
-        }
-        let health = cx.state.metrics().health(cx.index.into());
-        health.shards_under_replicated.set(under_replicated);
-        health.shards_lagging.set(lagging);
-        health.shards_without_quorum.set(without_quorum);
-        all
-    }
+/// Counts the led shards by how their followers stand.
+#[derive(Default)]
+pub(super) struct HealthTally {
+    under_replicated: u64,
+    lagging: u64,
+    without_quorum: u64,
+    slowed: u64,
+    /// A shard whose writers wait for a follower, and that follower.
+    first_slowed: Option<(Arc<ShardId>, NodeId)>,
+}
 
-    /// Tells operators of the shards whose writers wait for a follower. Call it once for each report.
-    pub(crate) fn report_slowed<H: Host>(&mut self, cx: &Context<H>) {
-        let mut slowed = self.shards.values().filter_map(|led| {
-            let follower = led.machine.as_ref()?.slows_writers_for().next()?;
-            Some((&led.shard, follower))
-        });
-        let example = slowed.next();
-        let shards = example.iter().count() + slowed.count();
+impl Leader {
+    /// Sets the gauges, and tells operators of the shards whose writers wait for a follower.
+    pub(super) fn report_health<H: Host>(&mut self, cx: &Context<H>, tally: &HealthTally) {
         let health = cx.state.metrics().health(cx.index.into());
-        health.shards_slowed.set(shards as u64);
-        if let Some((shard, follower)) = example {
+        health.shards_under_replicated.set(tally.under_replicated);
+        health.shards_lagging.set(tally.lagging);
+        health.shards_without_quorum.set(tally.without_quorum);
+        health.shards_slowed.set(tally.slowed);
+        if let Some((shard, follower)) = &tally.first_slowed {
             if self.slowed_line.is_due(cx.now, SLOWED_LINE_PERIOD) {
-                tracing::warn!(shards, %shard, %follower, "writers are slowed until a follower that a stop, a drain or a move needs has caught up");
+                tracing::warn!(shards = tally.slowed, %shard, %follower, "writers are slowed until a follower that a stop, a drain or a move needs has caught up");
             }
         }
     }
 }
 
 impl LedShard {
+    /// Counts the shard and lists its followers. Call it once for each report.
+    pub(super) fn check_followers<H: Host>(
+        &self,
+        cx: &Context<H>,
+        is_reachable: impl Fn(&NodeId) -> bool,
+        tally: &mut HealthTally,
+        followers: &mut Vec<FollowerLag>,
+    ) {
+        let (mut replicas, mut working, mut caught_up) = (1, 1, 1);
+        let state = state_of(&cx.routes, &self.shard);
+        for (at, node) in (0..).map(FollowerIdx).zip(&self.assignment.followers) {
+            let follower = self.follower_lag(cx, at, node, is_reachable(node));
+            // A replica that is being added does not count yet.
+            if state.is_none_or(|state| state.replicas.contains(node)) {
+                replicas += 1;
+                working += u32::from(follower.state >= FollowerState::Lagging);
+                caught_up += u32::from(follower.state == FollowerState::CaughtUp);
+            }
+            followers.push(follower);
+        }
+        tally.under_replicated += u64::from(caught_up < replicas);
+        tally.lagging += u64::from(caught_up < replicas && working == replicas);
+        tally.without_quorum += u64::from(working <= replicas / 2);
+        for (&(_, log), reported) in self.logs.iter().zip(&self.reported_tails) {
+            reported.set(Some(cx.storage.durable_tail(log)));
+        }
+        let machine = self.machine.as_ref();
+        if let Some(follower) = machine.and_then(|it| it.slows_writers_for().next()) {
+            tally.slowed += 1;
+            let example = || (Arc::clone(&self.shard), follower.clone());
+            tally.first_slowed.get_or_insert_with(example);
+        }
+    }
+
     fn follower_lag<H: Host>(
         &self,
         cx: &Context<H>,

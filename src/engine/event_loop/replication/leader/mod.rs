@@ -56,6 +56,7 @@ use crate::throttle::Throttle;
 
 pub(crate) use commit::{refusal, Leading};
 pub(crate) use frames::{batch_answers, Outgoing, FRAME_COST_BYTES};
+pub(crate) use report::LeaderTally;
 pub(crate) use shard_state::state_of;
 pub(crate) use ship::LinkState;
 pub(crate) use successor::is_slow_to_load;
@@ -238,6 +239,10 @@ impl Leader {
 
     fn find(&self, shard: &ShardId) -> Option<&LedShard> {
         self.shards.get(*self.by_shard.get(shard)?)
+    }
+
+    fn led_among<'a>(&'a self, shards: &'a [Arc<ShardId>]) -> impl Iterator<Item = &'a LedShard> {
+        shards.iter().filter_map(|shard| self.find(shard))
     }
 
     pub(crate) fn machine_of(&self, shard: &ShardId) -> Option<&ShardLeader> {

@@ -1,19 +1,22 @@
 //! What operators are told of replication: log lines, metrics, the halted list.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::machines::replication::leader::{
     Answered, FollowerIdx, HaltReason, ShardEvent,
 };
 use felix_uring_protocol::machines::replication::types::log_word;
 
+use super::health::HealthTally;
 use super::{Leader, LedShard};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
 use crate::metrics::{HaltLabel, ShipOutcome};
+use crate::shared::lag::FollowerLag;
 use crate::shared::{BehindSnapshot, HaltedSnapshot, ReplicationSnapshot, ShardFailure};
 use crate::throttle::Throttle;
 
@@ -39,7 +42,68 @@ impl HaltLines {
     }
 }
 
+/// What a report has gathered of the led shards so far.
+#[derive(Default)]
+pub(crate) struct LeaderTally {
+    pub snapshot: ReplicationSnapshot,
+    pub followers: Vec<FollowerLag>,
+    /// The shards that have halted.
+    pub failures: Vec<ShardFailure>,
+    /// Includes the halted replicas that `snapshot` has no room for.
+    halted: u64,
+    health: HealthTally,
+}
+
 impl LedShard {
+    fn add_to_tally<H: Host>(&self, cx: &Context<H>, tally: &mut LeaderTally) {
+        let all = &mut tally.snapshot;
+        all.shards_led += 1;
+        all.waiting_writes += self
+            .waits
+            .iter()
+            .map(|waits| waits.len() as u64)
+            .sum::<u64>();
+        let Some(machine) = &self.machine else {
+            return;
+        };
+        all.shards_open += u64::from(machine.is_open());
+        all.lag_records = all.lag_records.max(machine.lag());
+        all.rebuilding += machine.rebuilding() as u64;
+        for replica in machine.halted() {
+            tally.halted += 1;
+            if all.halted.len() < MAX_LISTED_HALTS {
+                all.halted.push(HaltedSnapshot {
+                    shard: format!("{:#}", self.shard),
+                    log: log_word(replica.log).to_owned(),
+                    node: replica.follower.to_string(),
+                    generation: replica.generation.0,
+                    position: replica.position,
+                    reason: replica.reason.name().to_owned(),
+                    remedy: self.remedy(replica.reason).to_owned(),
+                });
+            }
+        }
+        let behind = machine.behind(cx.mono).map(|node| BehindSnapshot {
+            shard: format!("{:#}", self.shard),
+            node: node.to_string(),
+        });
+        let room = MAX_LISTED_BEHIND - all.behind.len();
+        all.behind.extend(behind.take(room));
+        tally.failures.extend(self.failure());
+    }
+
+    fn failure(&self) -> Option<ShardFailure> {
+        if let Some(violation) = self.machine.as_ref()?.violation() {
+            return Some(super::super::violation::failure(&self.shard, violation));
+        }
+        let dispute = self.dispute()?;
+        Some(ShardFailure {
+            shard: format!("{:#}", self.shard),
+            error: dispute.to_string(),
+            remedy: self.remedy(dispute.reason).to_owned(),
+        })
+    }
+
     fn remedy(&self, reason: HaltReason) -> &'static str {
         match self.machine.as_ref().and_then(|it| it.in_sync_replicas()) {
             Some(_) => reason.remedy_on_etcd(),
@@ -134,51 +198,31 @@ impl Leader {
         }
     }
 
-    /// Sets the gauges and lists the halted replicas.
-    pub(crate) fn snapshot<H: Host>(&self, cx: &Context<H>) -> ReplicationSnapshot {
-        let m = &cx.metrics;
-        let mut all = ReplicationSnapshot::default();
-        let mut halted_count = 0;
-        for shard in self.shards.values() {
-            all.shards_led += 1;
-            let Some(machine) = &shard.machine else {
-                continue;
-            };
-            all.shards_open += u64::from(machine.is_open());
-            all.lag_records = all.lag_records.max(machine.lag());
-            all.rebuilding += machine.rebuilding() as u64;
-            for replica in machine.halted() {
-                halted_count += 1;
-                if all.halted.len() < MAX_LISTED_HALTS {
-                    all.halted.push(HaltedSnapshot {
-                        shard: format!("{:#}", shard.shard),
-                        log: log_word(replica.log).to_owned(),
-                        node: replica.follower.to_string(),
-                        generation: replica.generation.0,
-                        position: replica.position,
-                        reason: replica.reason.name().to_owned(),
-                        remedy: shard.remedy(replica.reason).to_owned(),
-                    });
-                }
-            }
+    /// Adds those of `shards` that this core leads. Call it once for each shard and report.
+    pub(crate) fn tally<H: Host>(
+        &self,
+        cx: &Context<H>,
+        shards: &[Arc<ShardId>],
+        is_reachable: impl Fn(&NodeId) -> bool,
+        tally: &mut LeaderTally,
+    ) {
+        for led in self.led_among(shards) {
+            led.check_followers(cx, &is_reachable, &mut tally.health, &mut tally.followers);
+            led.add_to_tally(cx, tally);
         }
+    }
 
-        m.replicated_shards_led.set(all.shards_led);
-        m.replicated_shards_open.set(all.shards_open);
-        m.replication_lag_records.set(all.lag_records);
-        m.replicas_halted.set(halted_count);
-        m.replicas_rebuilding.set(all.rebuilding);
-        m.quorum_waiting.set(self.uncommitted() as u64);
-        let behind = self.shards.values().flat_map(|led| {
-            let nodes = led.machine.iter().flat_map(|it| it.behind(cx.mono));
-            nodes.map(|node| BehindSnapshot {
-                shard: format!("{:#}", led.shard),
-                node: node.to_string(),
-            })
-        });
-        all.behind = behind.take(MAX_LISTED_BEHIND).collect();
-        all.waiting_writes = self.uncommitted() as u64;
-        all
+    /// Sets the gauges from the tally of all shards.
+    pub(crate) fn report<H: Host>(&mut self, cx: &Context<H>, tally: &LeaderTally) {
+        let metrics = &cx.metrics;
+        let all = &tally.snapshot;
+        metrics.replicated_shards_led.set(all.shards_led);
+        metrics.replicated_shards_open.set(all.shards_open);
+        metrics.replication_lag_records.set(all.lag_records);
+        metrics.replicas_halted.set(tally.halted);
+        metrics.replicas_rebuilding.set(all.rebuilding);
+        metrics.quorum_waiting.set(all.waiting_writes);
+        self.report_health(cx, &tally.health);
     }
 
     pub(crate) fn in_sync(&self, shard: &ShardId) -> Option<Vec<String>> {
@@ -186,23 +230,10 @@ impl Leader {
         Some(nodes.map(ToString::to_string).collect())
     }
 
+    /// The shards that this broker should lead, and that have no machine.
     pub(crate) fn failures(&self) -> impl Iterator<Item = ShardFailure> + '_ {
-        let disputed = self.shards.values().filter_map(|led| {
-            if let Some(violation) = led.machine.as_ref()?.violation() {
-                return Some(super::super::violation::failure(&led.shard, violation));
-            }
-            let dispute = led.dispute()?;
-            Some(ShardFailure {
-                shard: format!("{:#}", led.shard),
-                error: dispute.to_string(),
-                remedy: led.remedy(dispute.reason).to_owned(),
-            })
-        });
-        self.refused
-            .values()
-            .map(|(_, failure)| failure.clone())
-            .chain(disputed)
-            .chain(self.closed.failures())
+        let refused = self.refused.values().map(|(_, failure)| failure.clone());
+        refused.chain(self.closed.failures())
     }
 
     /// The commit offset and the state of a led shard, for its line in the status.

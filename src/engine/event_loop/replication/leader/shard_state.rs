@@ -134,6 +134,13 @@ impl LedShard {
     }
 }
 
+/// Whether the machines have yet to learn that the core's storage has failed or recovered.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StorageFault {
+    Changed,
+    Unchanged,
+}
+
 impl Leader {
     pub(super) fn review<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
         let Some(LedShard {
@@ -250,7 +257,17 @@ impl Leader {
         let is_news = fault != self.fault;
         self.fault = fault;
         self.beyond_repair.retain(|it| damaged.contains(it));
-        let before = std::mem::take(&mut self.damaged);
+        self.damaged.retain(|it| self.by_shard.contains_key(it));
+        if is_news {
+            // A failed storage takes no writes, so its shards do not wait for their slices.
+            for id in self.shards.tokens() {
+                self.update_fault(cx, id, StorageFault::Changed);
+            }
+        }
+    }
+
+    /// Gives up those of the led shards that are damaged, and has the others look for damage at their followers.
+    pub(super) fn check_damage<H: Host>(&mut self, cx: &mut Context<H>, ids: &[u64]) {
         let mut registered = cx
             .routes
             .catalog()
@@ -258,28 +275,34 @@ impl Leader {
             .into_iter()
             .flat_map(|it| it.live.values());
         let is_any_damaged = registered.any(|live| !live.disks.damaged.is_empty());
-        for id in self.shards.tokens() {
+        for &id in ids {
             if is_any_damaged {
                 self.drive(cx, id, ShardLeader::ask_damaged);
             }
-            let Some(led) = self.shards.get(id) else {
-                continue;
-            };
-            // Without a successor it is better to serve the other records.
-            let has_successor = || {
-                let named = led.machine.as_ref().and_then(|it| it.in_sync_replicas());
-                named.is_some_and(|mut it| it.next().is_some())
-            };
-            let is_unfit = self.beyond_repair.contains(&led.shard);
-            let is_damaged = cx.has_failed(&led.shard) || (is_unfit && has_successor());
-            if is_damaged {
-                self.damaged.insert(ShardId::clone(&led.shard));
-            }
-            if is_news || is_damaged || before.contains(&led.shard) {
-                let damage = is_damaged.then(|| "one of its logs is damaged".to_owned());
-                let fault = damage.or_else(|| self.fault.clone());
-                self.drive(cx, id, |machine| machine.on_fault(fault));
-            }
+            self.update_fault(cx, id, StorageFault::Unchanged);
+        }
+    }
+
+    /// Tells a shard's machine why it cannot be served, or that it can be again.
+    fn update_fault<H: Host>(&mut self, cx: &mut Context<H>, id: u64, storage: StorageFault) {
+        let Some(led) = self.shards.get(id) else {
+            return;
+        };
+        // Without a successor it is better to serve the other records.
+        let has_successor = || {
+            let named = led.machine.as_ref().and_then(|it| it.in_sync_replicas());
+            named.is_some_and(|mut it| it.next().is_some())
+        };
+        let is_unfit = self.beyond_repair.contains(&led.shard);
+        let is_damaged = cx.has_failed(&led.shard) || (is_unfit && has_successor());
+        let was_damaged = self.damaged.remove(&led.shard);
+        if is_damaged {
+            self.damaged.insert(ShardId::clone(&led.shard));
+        }
+        if storage == StorageFault::Changed || is_damaged || was_damaged {
+            let damage = is_damaged.then(|| "one of its logs is damaged".to_owned());
+            let fault = damage.or_else(|| self.fault.clone());
+            self.drive(cx, id, |machine| machine.on_fault(fault));
         }
     }
 
