@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use felix_uring_engine::shared::SharedAgreement;
+use felix_uring_engine::shared::{SharedAgreement, WriterCount};
 
 use super::core::stream_of;
 use super::disk::{Change, Journal, LogKey, SimLog};
@@ -42,6 +42,7 @@ pub(super) struct Ageing {
 struct Process {
     incarnation: u32,
     agreement: Arc<SharedAgreement>,
+    writers: Arc<WriterCount>,
     epoch: Instant,
     started_wrong: bool,
     /// The process started with a wrong clock, and no peer had corrected it when this turn began.
@@ -108,6 +109,7 @@ impl Env {
             let process = Process {
                 incarnation: at.incarnation,
                 agreement: Arc::default(),
+                writers: Arc::default(),
                 epoch: Instant::now(),
                 started_wrong,
                 is_misled: started_wrong,
@@ -118,6 +120,11 @@ impl Env {
         }
         let process = &self.ageing.processes[&at.node];
         (Arc::clone(&process.agreement), process.epoch)
+    }
+
+    /// The count that the cores of a running broker share.
+    pub(super) fn writers_of(&self, node: usize) -> Arc<WriterCount> {
+        Arc::clone(&self.ageing.processes[&node].writers)
     }
 
     pub(super) fn before_turn(&mut self, node: usize) {

@@ -220,6 +220,11 @@ impl Journal {
         self.storage.disk().start_writes()
     }
 
+    /// How much longer the commit interval holds the next commit group back.
+    pub(crate) fn paced_for_us(&self) -> Option<u64> {
+        self.storage.disk().paced_for_us()
+    }
+
     /// The bytes that the device is writing.
     pub(crate) fn bytes_in_flight(&self) -> usize {
         let disk = self.storage.disk();

@@ -212,6 +212,8 @@ pub struct Env {
     pub(super) replica_linger: Duration,
     /// `None` if the switches and the remaining settings keep their usual values.
     pub(super) other_settings: Option<Choices>,
+    /// `None` if the clients count as few, so that no write waits for another.
+    pub(super) shared_commits: Option<Choices>,
     pub plan: Plan,
     pub faults: BTreeMap<Fault, u64>,
     /// The current incarnation of each broker; `None` while it is down.

@@ -28,6 +28,7 @@ pub(crate) enum Feature {
     ExtremeLinger,
     BurstAfterFaults,
     OtherSettings,
+    SharedCommits,
 }
 
 impl Feature {
@@ -35,7 +36,7 @@ impl Feature {
     fn per_mille(self) -> u64 {
         match self {
             Self::SharedBatches => 750,
-            Self::Incidents | Self::ExtremeLinger => 400,
+            Self::Incidents | Self::ExtremeLinger | Self::SharedCommits => 400,
             Self::UnequalCores | Self::SlowRepairs | Self::OtherSettings => 300,
             Self::DamagedStretches | Self::UnequalLinks | Self::WideReads => 250,
             Self::ChangesOfCores

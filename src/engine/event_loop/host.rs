@@ -162,6 +162,8 @@ pub struct Limits {
     pub multi_publish_from: usize,
     /// The bytes of writes that are admitted before anything is known of how fast they are answered.
     pub first_window_bytes: usize,
+    /// While no more connections than this write to a broker, none of their writes waits for others.
+    pub few_clients: u64,
 }
 
 impl Limits {
@@ -194,6 +196,7 @@ impl Default for Limits {
             peer_replication_bytes: felix_uring_protocol::limits::PEER_REPLICATION_BYTES,
             multi_publish_from: 8,
             first_window_bytes: 2 << 20,
+            few_clients: 24,
         }
     }
 }
@@ -289,6 +292,7 @@ pub trait Storage {
         token: u64,
     ) -> Result<(), AppendError>;
     fn note_commit(&self, log: LogRef, offset: u64);
+    fn set_commit_interval_us(&self, interval_us: u32);
     fn kick(&self);
     fn poll_completions(&self, out: &mut Vec<Completion>);
 

@@ -14,7 +14,7 @@ use felix_uring_protocol::machines::replication::leader::{RebuildSlots, ShipLimi
 use storage_uring::Retention;
 
 use crate::metrics::CoreMetrics;
-use crate::shared::{SharedAgreement, SharedState};
+use crate::shared::{SharedAgreement, SharedState, WriterCount};
 use crate::transport::TransportSettings;
 
 /// With a shorter goal, the usual latency of a disk would look like a queue.
@@ -85,6 +85,10 @@ pub struct CoreSettings {
     pub replica_linger: Duration,
     /// The part of a core's time that a busy tenant gets beside a light one; 0 leaves that to the scheduler.
     pub busy_tenant_percent: u32,
+    /// The least time between small commits while many clients write, in microseconds; 0 is none.
+    pub commit_interval_us: u32,
+    /// The connections that write, of all cores together.
+    pub writers: Arc<WriterCount>,
     pub groups: GroupLimits,
     /// Acks of consumer groups are answered before they are stored.
     pub defers_group_acks: bool,
@@ -132,6 +136,8 @@ impl CoreSettings {
             delete_unassigned_after: None,
             replica_linger: Duration::from_millis(20),
             busy_tenant_percent: 0,
+            commit_interval_us: 250,
+            writers: Arc::default(),
             groups: GroupLimits::default(),
             defers_group_acks: false,
             streams_outlive_tokens: false,

@@ -189,6 +189,7 @@ metrics! {
         counter storage_records "storage_records_total" "Records made durable.";
         counter storage_appended_bytes "storage_appended_bytes_total" "Bytes written to the log, padding included.";
         counter storage_payload_bytes "storage_payload_bytes_total" "Payload bytes made durable.";
+        gauge_max commit_interval_us "storage_commit_interval_microseconds" "The least time between small commits: commit-interval-us while many clients write, and otherwise 0.";
         counter storage_group_records_sum "storage_commit_group_records_total" "Records in all group commits.";
         counter storage_flush_failures "storage_flush_failures_total" "Writes or flushes that failed; each halts its log.";
         counter storage_refused_overload "storage_refused_overload_total" "Appends refused because the write queue was full.";

@@ -12,6 +12,7 @@ mod snapshot;
 mod state;
 mod stop;
 pub(crate) mod usage;
+mod writers;
 
 pub use agreement::SharedAgreement;
 pub use disk_pace::{CorePace, WriteCounts};
@@ -22,3 +23,4 @@ pub use snapshot::{
     ShardFailure, ShardSnapshot, StorageSnapshot,
 };
 pub use state::{DiskLayout, NodeInfo, Readiness, SharedState, LIVE_SILENCE};
+pub use writers::WriterCount;

@@ -320,6 +320,7 @@ fn read_core(reader: &ValueReader, node_id: NodeId) -> CoreSettings {
         regroup_after: seconds_unless_zero("regroup-after-s"),
         delete_unassigned_after: seconds_unless_zero("delete-unassigned-after-s"),
         busy_tenant_percent: reader.small("busy-tenant-percent"),
+        commit_interval_us: read_commit_interval_us(reader),
         groups: GroupLimits {
             claim: reader.ms("group-visibility-timeout-ms"),
             attempts: reader.small("group-max-attempts"),
@@ -331,6 +332,17 @@ fn read_core(reader: &ValueReader, node_id: NodeId) -> CoreSettings {
         *is_on = reader.switch(name);
     }
     core
+}
+
+/// An operator who gives `commit-max-delay-us` has said how long records may wait.
+fn read_commit_interval_us(reader: &ValueReader) -> u32 {
+    let interval_us = reader.small("commit-interval-us");
+    let delay = reader.find("commit-max-delay-us");
+    if delay.is_some_and(|found| found.origin != Origin::Default) {
+        0
+    } else {
+        interval_us
+    }
 }
 
 fn check_logging(reader: &ValueReader) {

@@ -106,6 +106,7 @@ impl Storage for Disk {
             &self, log: LogRef, event: ControlEvent<'_>, now_us: u64, token: u64
         ) -> Result<(), AppendError>;
         fn note_commit(&self, log: LogRef, offset: u64);
+        fn set_commit_interval_us(&self, interval_us: u32);
         fn kick(&self);
         fn poll_completions(&self, out: &mut Vec<Completion>);
         fn read_recent_range(&self, log: LogRef, offsets: Range<u64>, max_bytes: usize) -> Option<ReadBatch>;

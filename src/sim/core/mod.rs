@@ -258,6 +258,7 @@ impl Core {
         let mut settings = settings::settings(node, self.cores, &mut choices);
         settings.retention.age_us = env.default_age_us(self.at.node);
         settings.replica_linger = env.replica_linger;
+        settings.writers = env.writers_of(self.at.node);
         if let Some(choices) = &env.other_settings {
             // All brokers get the same.
             settings::draw_others(&mut settings, &mut choices.clone());
@@ -280,6 +281,9 @@ impl Core {
         );
         if env.tenancy.has_wide_limits {
             limits.bulk_piece_bytes = 1 << 20;
+        }
+        if let Some(choices) = &mut env.shared_commits {
+            settings::draw_shared_commits(&mut settings, &mut limits, choices);
         }
         #[cfg(test)]
         crate::short_way::apply(&mut limits);
@@ -429,6 +433,9 @@ impl Core {
                 .transfer_us(self.at.node, self.journal.bytes_in_flight());
             let takes_us = usual_us / 2 + env.random.disk.below(usual_us) + transfer_us;
             env.to_core(takes_us, self.at, CoreInput::GroupEnds(end));
+        } else if let Some(after_us) = self.journal.paced_for_us() {
+            env.judge.count("paced_commits", 1);
+            self.wake_in(env, after_us);
         }
         while self.reads_in_flight < self.journal.pending_reads() {
             self.reads_in_flight += 1;

@@ -162,6 +162,16 @@ pub(super) fn draw_others(settings: &mut CoreSettings, choices: &mut Choices) {
     settings.rebuilds = Arc::new(RebuildBudget::new(choices.across(1, 1024) as usize));
 }
 
+/// Lets the few clients of a run count as many, and draws the commit interval from its whole range.
+pub(super) fn draw_shared_commits(
+    settings: &mut CoreSettings,
+    limits: &mut Limits,
+    choices: &mut Choices,
+) {
+    limits.few_clients = choices.below(2);
+    settings.commit_interval_us = choices.across(100, 10_000) as u32;
+}
+
 pub(super) fn settings(node_id: NodeId, cores: usize, choices: &mut Choices) -> CoreSettings {
     CoreSettings {
         link_limits: LinkLimits {

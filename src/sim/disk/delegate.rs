@@ -12,6 +12,7 @@ macro_rules! common_storage_methods {
     () => {
         to_machine! {
             fn note_commit(&self, log: LogRef, offset: u64);
+            fn set_commit_interval_us(&self, interval_us: u32);
             fn set_retention(&self, log: LogRef, retention: Retention);
             fn retention(&self, log: LogRef) -> Retention;
             fn hold_retention(&self, log: LogRef, from: u64);

@@ -229,9 +229,18 @@ impl Disk {
         if self.is_writing || (machine.is_idle() && !machine.has_completions()) {
             return false;
         }
+        if self.paced_for_us().is_some() && !machine.has_completions() {
+            return false;
+        }
         self.sim.pump();
         self.is_writing = true;
         true
+    }
+
+    /// How much longer the commit interval holds the next commit group back.
+    pub(super) fn paced_for_us(&self) -> Option<u64> {
+        let due_us = self.sim.machine.paced_until_us()?;
+        due_us.checked_sub(self.sim.now_us).filter(|left| *left > 0)
     }
 
     /// Completes the writes in flight, newest first. With `is_short`, the newest reports 0 bytes written and is

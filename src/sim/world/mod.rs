@@ -139,6 +139,7 @@ impl World {
             world.env.extreme_settings = Feature::ExtremeSettings.choices(seed);
             world.env.other_settings = Feature::OtherSettings.choices(seed);
         }
+        world.env.shared_commits = Feature::SharedCommits.choices(seed);
         if let Some(mut choices) = Feature::ExtremeLinger.choices(seed) {
             world.env.replica_linger = *choices.pick(&[Duration::ZERO, MAX_LINGER]);
             world.env.judge.count("runs_with_an_extreme_linger", 1);
@@ -185,6 +186,7 @@ impl World {
             has_checkpoints: false,
             extreme_settings: None,
             other_settings: None,
+            shared_commits: None,
             replica_linger: DEFAULT_LINGER,
             habits: Default::default(),
             tenancy: Tenancy::new(seed),

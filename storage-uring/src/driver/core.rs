@@ -324,14 +324,15 @@ impl Core {
             .map(|(due, _)| due.saturating_duration_since(Instant::now()))
             .min();
         let is_held = self.machine.is_held_for_upkeep();
-        let by_policy = if self.config.commit_max_delay_us > 0 && !is_held {
-            let now = self.now_us();
-            self.machine
-                .next_deadline_us()
-                .map(|due| Duration::from_micros(due.saturating_sub(now)))
+        let due_us = if self.config.commit_max_delay_us > 0 {
+            self.machine.next_deadline_us()
         } else {
-            None
+            self.machine.paced_until_us()
         };
+        // Without a free slot, the end of a write or the poll below brings the next turn.
+        let by_policy = due_us
+            .filter(|_| self.machine.has_free_slot())
+            .map(|due| Duration::from_micros(due.saturating_sub(self.now_us())));
         let is_refused = self.ring.has_unsubmitted() && self.machine.failure().is_none();
         let polls = is_refused || is_held;
         let wanted = [by_delay, by_policy, polls.then_some(LATENCY_GOAL)]

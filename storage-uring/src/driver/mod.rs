@@ -268,6 +268,12 @@ impl Storage {
         self.machine().commit_offset(log)
     }
 
+    /// Keeps small commits so many microseconds apart while appends are frequent; see
+    /// [`CommitMachine::set_commit_interval_us`](crate::machine::CommitMachine::set_commit_interval_us).
+    pub fn set_commit_interval_us(&self, interval_us: u32) {
+        self.machine_mut().set_commit_interval_us(interval_us);
+    }
+
     /// Starts writing the commit groups that are due, as far as `commits_in_flight` allows.
     pub fn kick(&self) {
         turn(&self.shared);

@@ -143,8 +143,10 @@ impl CommitMachine {
 
     fn open_is_due(&self, now_us: u64) -> bool {
         let Some(open) = &self.open else { return false };
-        self.config.commit_max_delay_us == 0
-            || self.close_requested
+        if self.config.commit_max_delay_us == 0 {
+            return self.paced_until_us().is_none_or(|due_us| now_us >= due_us);
+        }
+        self.close_requested
             || open.used >= self.config.commit_max_bytes
             || now_us >= open.opened_us + u64::from(self.config.commit_max_delay_us)
     }
@@ -181,6 +183,7 @@ impl CommitMachine {
             ordinal, closed.ordinal,
             "INV-S3: a group goes where it was planned"
         );
+        self.pacing.on_commit(closed.lists.waiters.len(), now_us);
         let body_crc = closed.place_extents(&mut self.logs, self.config.core, segment);
         let total_len = closed.total_len();
         let header = GroupHeader {

@@ -25,6 +25,7 @@ pub(crate) mod invariants;
 mod locations;
 pub(crate) mod logs;
 pub(crate) mod moved;
+mod pacing;
 mod recent;
 mod reclaim;
 mod reduce;
@@ -282,6 +283,7 @@ pub struct CommitMachine {
     sealed: VecDeque<(u64, SegmentIndex)>,
     reclaim: reclaim::Reclaim,
     backpressure: backpressure::Backpressure,
+    pacing: pacing::Pacing,
     trims: trimming::TrimQueue,
     /// The offsets of `pin_retention`. Few logs have one, so it is no part of their state.
     pins: BTreeMap<LogRef, u64>,
@@ -345,6 +347,7 @@ impl CommitMachine {
             sealed: VecDeque::new(),
             reclaim: reclaim::Reclaim::default(),
             backpressure: backpressure::Backpressure::default(),
+            pacing: pacing::Pacing::default(),
             trims: trimming::TrimQueue::default(),
             pins: BTreeMap::new(),
             repairs: repair::Repairs::default(),

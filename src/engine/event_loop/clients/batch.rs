@@ -185,6 +185,7 @@ impl<H: Host> Stream<'_, H> {
         let mut local = LocalRuns::new(batches.open.len());
         let mut remote = OpenRuns::new(self.cx, &identity.sender, self.id, batches.open.len());
         self.count_submitted(&batches.open);
+        self.cx.count_writer(&mut self.conn.last_write);
         batches.newest.fill(0);
         for batch in batches.open.drain(..) {
             if let Some(first) = batch.producer {

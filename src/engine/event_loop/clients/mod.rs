@@ -40,7 +40,7 @@ use felix_uring_protocol::machines::quota::Direction;
 use felix_uring_protocol::machines::scheduler::Activity;
 use felix_uring_protocol::wire::client::messages::GroupRecords;
 
-use super::context::{Admission, Context, Slots, Timer, Waiter};
+use super::context::{Admission, Context, LastWrite, Slots, Timer, Waiter};
 use super::forwarding::{ForwardEnd, ForwardWork, Forwards};
 use super::host::{Host, Network};
 use super::links::Links;
@@ -98,6 +98,7 @@ struct Connection {
     paused: Vec<StreamId>,
     waiting: answers::Waiting,
     usage: usage::ConnectionUsage,
+    last_write: LastWrite,
     last_subscription_id: u64,
     cache_routes: CacheRoutes,
     watch_resumes: WatchResumes,
@@ -147,6 +148,7 @@ impl Clients {
             paused: Vec::new(),
             waiting: Default::default(),
             usage: Default::default(),
+            last_write: LastWrite::default(),
             last_subscription_id: 0,
             cache_routes: CacheRoutes::default(),
             watch_resumes: WatchResumes::default(),

@@ -291,7 +291,11 @@ impl<H: Host> Stream<'_, H> {
             (Verdict::Serve, Some(Inbound::Base(ToBroker::Request(it))), Some(who)) => {
                 // A request must not overtake the publishes before it.
                 self.submit_batches(router, batches);
-                let room = self.check_room(|| stores_more(&it));
+                let is_write = stores_more(&it);
+                if is_write {
+                    self.cx.count_writer(&mut self.conn.last_write);
+                }
+                let room = self.check_room(|| is_write);
                 if let Err(refusal) = room.and_then(|()| self.serve(router, &who, class, it)) {
                     self.refuse(class, refusal);
                 }

@@ -23,6 +23,7 @@ mod sweep;
 mod tenants;
 mod timers;
 mod waiter;
+mod writers;
 mod writes;
 
 use std::sync::Arc;
@@ -60,6 +61,7 @@ pub(super) use storage::{
 pub(super) use sweep::{Slice, Sweep};
 pub(super) use timers::{Alarm, Timer};
 pub(super) use waiter::*;
+pub(super) use writers::LastWrite;
 
 pub struct Context<H: Host> {
     pub host: H,
@@ -104,6 +106,7 @@ pub struct Context<H: Host> {
     io: storage::LogIo,
     retention: retention::State,
     runs: runs::Runs,
+    writers: writers::Writers,
 }
 
 /// Each forward clones its target's id. With the catalog's own ids, all cores would contend for one reference count.
@@ -152,6 +155,7 @@ impl<H: Host> Context<H> {
             agreed: agreement::Agreed::new(setup.agreement, now, host.wall_us()),
             retention: retention::State::default(),
             runs: runs::Runs::default(),
+            writers: writers::Writers::default(),
             timers: timers::Timers::default(),
             meters: meters::Meters::default(),
             read_again: Vec::new(),
@@ -177,6 +181,7 @@ impl<H: Host> Context<H> {
         self.mono = MonoTime::from_micros(self.elapsed_us(self.started));
         self.wall_us = self.host.wall_us();
         self.tick_agreement();
+        self.tick_writers();
         self.verifier.load_fetched_keys();
     }
 
