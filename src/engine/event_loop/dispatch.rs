@@ -8,9 +8,7 @@ use storage_uring::{Completion, ReadError};
 
 use super::caches::Admitted;
 use super::clients::Router;
-use super::context::{
-    Failure, Reader, Reply, Request, Response, RunReply, Ticket, Waiter, Work, Writer,
-};
+use super::context::{Failure, Reader, Reply, Request, Response, Ticket, Waiter, Work, Writer};
 use super::groups::GroupRequest;
 use super::host::{Decision, Host, Storage};
 use super::links::{FetchResult, Fetcher, NoAnswer};
@@ -211,8 +209,8 @@ impl<H: Host> EventLoop<H> {
             room,
         };
         let accepted = match request.work {
-            Work::Append(payloads, grant) => {
-                logs.handle_append(cx, ticket, &shard, generation, &payloads, &grant)
+            Work::Append(payloads, publishers) => {
+                logs.handle_append(cx, ticket, &shard, generation, &payloads, &publishers)
             }
             Work::Run(_) => unreachable!("`serve_now` takes a run apart"),
             Work::Stream(op, grant) => {
@@ -303,9 +301,7 @@ impl<H: Host> EventLoop<H> {
             };
         }
         match waiter {
-            Waiter::Run(_) | Waiter::PeerRun(_) => {
-                internal_fault(&cx.metrics, "a run got a reply of another kind")
-            }
+            Waiter::Run(_) => internal_fault(&cx.metrics, "a run got a reply of another kind"),
             Waiter::Produce(batch) => {
                 let result = reply!(Stream);
                 self.clients.handle_produced(cx, batch, result);
@@ -349,20 +345,6 @@ impl<H: Host> EventLoop<H> {
                 self.groups.handle_written(cx, caches, &key, write, reply)
             }
             Waiter::Compaction(pass) => self.caches.handle_copied(cx, pass, reply.is_ok()),
-        }
-    }
-
-    /// The waiter of a run stays until its last reply.
-    fn deliver_to_run(&mut self, id: u64, reply: RunReply) {
-        let cx = &mut self.cx;
-        let is_last = reply.is_last;
-        match cx.waiter(id) {
-            Some(&Waiter::Run(run)) => self.clients.handle_run_reply(cx, run, reply),
-            Some(&Waiter::PeerRun(run)) => self.peers.handle_run_reply(cx, run, reply),
-            _ => internal_fault(&cx.metrics, "another request got the reply of a run"),
-        }
-        if is_last {
-            cx.take_waiter(id);
         }
     }
 

@@ -68,6 +68,7 @@ pub struct EventLoop<H: Host> {
     isolation: IsolationDetector,
     pub must_cut: bool,
     ending: stop::Ending,
+    ended_batches: runs::EndedBatches,
     /// Buffers of `take_completions`.
     completions: Vec<Completion>,
     moved_logs: Vec<LogRef>,
@@ -103,6 +104,7 @@ impl<H: Host> EventLoop<H> {
             isolation: IsolationDetector::default(),
             must_cut: false,
             ending: stop::Ending::default(),
+            ended_batches: runs::EndedBatches::default(),
             completions: Vec::new(),
             moved_logs: Vec::new(),
             housekeep_at: cx.now,

@@ -58,7 +58,8 @@ impl<H: Host> EventLoop<H> {
     }
 
     /// Step 1. What has waited for its tenant's slice goes first, so that new requests do not overtake it. Access is checked
-    /// before any stream is read, so that a revoked client gets no further request in.
+    /// before any stream is read, so that a revoked client gets no further request in. The publishes of all connections
+    /// leave together at the end.
     fn read_network(&mut self) -> bool {
         self.run_deferred();
         if self.clients.has_access_work(&self.cx) {
@@ -74,6 +75,7 @@ impl<H: Host> EventLoop<H> {
             self.on_readable(conn, stream);
             self.dispatch();
         }
+        self.send_runs();
         has_more
     }
 
@@ -82,6 +84,8 @@ impl<H: Host> EventLoop<H> {
     fn read_other_threads(&mut self) -> bool {
         let has_more = self.take_messages();
         while let Some(control) = self.cx.host.poll_control() {
+            // A stray datagram may have brought publishes, which were checked under the present catalog.
+            self.send_runs();
             self.on_control(control);
             self.dispatch();
         }
@@ -124,6 +128,7 @@ impl<H: Host> EventLoop<H> {
 
     /// Step 4. Each queue runs once, after all input, so that what the turn has added to it leaves together.
     fn run_queues(&mut self) -> bool {
+        self.send_runs();
         self.clients.subscriptions_mut().run(&mut self.cx);
         self.caches.run_chores(&mut self.leader.with(&mut self.cx));
         self.backups
@@ -191,6 +196,8 @@ impl<H: Host> EventLoop<H> {
             || self.clients.subscriptions().has_work(&self.cx)
             || self.clients.has_access_work(&self.cx)
             || self.cx.has_backlog()
+            || self.cx.has_due_open_runs()
+            || self.forwards.has_open_runs()
             || self.caches.is_compaction_due()
             || self.links.has_work()
             || self.leader.has_woken_queue()
@@ -257,6 +264,7 @@ impl<H: Host> EventLoop<H> {
         let due = due.map(|at| self.cx.started + Duration::from_micros(at.as_micros()));
         let review = (self.cx.stop.has_begun()).then(|| self.cx.now + super::stop::REVIEW_PERIOD);
         let deadlines = due.into_iter().chain(self.cx.next_resume()).chain(review);
+        let deadlines = deadlines.chain(self.cx.open_runs_deadline());
         deadlines.fold(self.housekeep_at.min(self.sweep.due_at()), Instant::min)
     }
 

@@ -82,6 +82,7 @@ metrics! {
         family frames_refused(FrameFault) "frames_refused_total" "Frames from clients or other brokers that were rejected.";
 
         family publishes_acked(AckOutcome) "publishes_acked_total" "Publish batches acknowledged as stored.";
+        counter appends_shared "appends_shared_total" "Batches that were appended together with an earlier one for their shard, mostly of another client.";
         counter publishes_joined "publishes_joined_total" "Publish batches forwarded or appended together with an earlier one of their client stream.";
         counter published_records "published_records_total" "Records in acknowledged publish batches.";
         counter published_bytes "published_bytes_total" "Payload bytes in acknowledged publish batches.";
@@ -125,7 +126,7 @@ metrics! {
         counter forwards_retried "forwards_retried_total" "Forwards tried again after an answer that proves nothing was written.";
         counter forwards_redirected "forwards_redirected_total" "Forwards that were answered with a redirect to another leader.";
         counter forwards_shared "forwards_shared_total" "Forwards sent in a run, which carries publishes for several shards.";
-        counter forward_runs "forward_runs_total" "Runs sent. Each has the small publishes of one read of a client for one leader.";
+        counter forward_runs "forward_runs_total" "Runs sent. Each has the small publishes that a core has read for one leader in one turn.";
         counter forwards_held "forwards_held_total" "Forwards delayed to keep the order of a client's QUIC stream.";
         counter forwards_fell_back "forwards_fell_back_total" "Forwards sent again in an older frame kind, because the peer does not support the newer one.";
         gauge forwards_in_flight "forwards_in_flight" "Forwarded requests not answered yet.";

@@ -140,11 +140,16 @@ impl Core {
                 {
                     return wire.send(of_unknown_kind(&frame))
                 }
-                Ok(Extension::RunProbe(_)) if wire.env.network.reads_runs[to] => {
-                    return wire.send(frame)
+                Ok(Extension::RunProbe(_) | Extension::SharedRunProbe(_)) => {
+                    let is_read = wire.env.network.runs_read[to].includes(kind);
+                    return wire.send(if is_read {
+                        frame
+                    } else {
+                        of_unknown_kind(&frame)
+                    });
                 }
-                Ok(Extension::RunProbe(_)) => return wire.send(of_unknown_kind(&frame)),
-                Ok(Extension::Run(run)) => return self.on_run(wire, run),
+                Ok(Extension::Run(run)) => return self.on_run(wire, kind, run.into()),
+                Ok(Extension::SharedRun(run)) => return self.on_run(wire, kind, run),
                 Ok(Extension::MultiRecords(id, batches)) => {
                     return self.on_multi_records(wire, id, batches)
                 }

@@ -3,7 +3,8 @@
 use felix_uring_protocol::ids::Offset;
 use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::wire::internal::{
-    refusal, Credential, EntryAnswer, EntryOutcome, Extension, Kind, Run, RunAnswer, RunEntry, Text,
+    refusal, Credential, EntryAnswer, EntryOutcome, Extension, ExtensionKind, Kind, Run, RunAnswer,
+    RunEntry, SharedRun, Text,
 };
 
 use super::peers::{encoded, forged_records, Wire, UNAWAITED};
@@ -18,32 +19,53 @@ impl Core {
         running.map_or(0, |running| running.metrics.forwards_acked.get())
     }
 
-    pub(super) fn on_run(&mut self, mut wire: Wire<'_>, mut run: Run) {
+    pub(super) fn on_run(&mut self, mut wire: Wire<'_>, kind: ExtensionKind, mut run: SharedRun) {
         assert!(
-            wire.env.network.reads_runs[wire.to],
+            wire.env.network.runs_read[wire.to].includes(kind),
             "I41: a run for a peer that has refused the kind"
         );
         wire.env.judge.count("publish_runs", 1);
+        let has_several = run.senders.len() > 1;
+        wire.env
+            .judge
+            .count("runs_of_several_clients", has_several.into());
         for entry in run.sections.iter().flat_map(|section| &section.entries) {
             wire.env.judge.count("run_entries", 1);
             self.note_attempt(&mut wire, entry.generation, &entry.payloads);
         }
         match &wire.env.wiretap.runs {
-            Some(RunTamper::ReplaceToken(token)) => run.credential = Credential::new(token).ok(),
+            Some(RunTamper::ReplaceToken(token)) => {
+                run.senders[0].credential = Credential::new(token).ok()
+            }
             Some(RunTamper::RemoveEntries) => run.sections.clear(),
             None => {}
         }
         inject_refusals(&mut wire, &mut run);
         // A run that has lost all its entries is still sent, because it may carry a credential.
-        wire.send_extension(Extension::Run(run.clone()));
+        send(&mut wire, kind, run.clone());
         if wire.forges() {
-            forge(&mut wire, run);
+            forge(&mut wire, kind, run);
         }
     }
 }
 
+/// Sends a run in the kind that it came in.
+fn send(wire: &mut Wire<'_>, kind: ExtensionKind, mut run: SharedRun) {
+    if kind == ExtensionKind::SharedRun {
+        return wire.send_extension(Extension::SharedRun(run));
+    }
+    let sender = run.senders.remove(0);
+    wire.send_extension(Extension::Run(Run {
+        correlation: run.correlation,
+        tenant: run.tenant,
+        handle: sender.handle,
+        credential: sender.credential,
+        sections: run.sections,
+    }));
+}
+
 /// Sometimes answers the whole run, or some entries, in the owner's name. Those are taken out of the run.
-fn inject_refusals(wire: &mut Wire<'_>, run: &mut Run) {
+fn inject_refusals(wire: &mut Wire<'_>, run: &mut SharedRun) {
     let correlation = run.correlation;
     if run.sections.len() > 1 && wire.sheds() {
         let kind = Kind::AuthorizedForwardPublish;
@@ -91,13 +113,16 @@ fn made_up_answer(wire: &mut Wire<'_>, entry: &RunEntry) -> Option<EntryAnswer> 
 }
 
 /// Repeats a run with a bad token, to test that the leader checks the token itself.
-fn forge(wire: &mut Wire<'_>, mut run: Run) {
+fn forge(wire: &mut Wire<'_>, kind: ExtensionKind, mut run: SharedRun) {
     // A credential replaces those from its handle on, and only the newest can be put back.
-    let Some(genuine) = run.credential.take() else {
+    run.senders.retain(|sender| sender.credential.is_some());
+    let Some(mut genuine) = run.senders.pop() else {
         return;
     };
+    genuine.first_id = 0;
     run.correlation = UNAWAITED;
-    run.credential = Credential::new(token(false)).ok();
+    run.senders = vec![genuine.clone()];
+    run.senders[0].credential = Credential::new(token(false)).ok();
     for entry in run
         .sections
         .iter_mut()
@@ -105,8 +130,8 @@ fn forge(wire: &mut Wire<'_>, mut run: Run) {
     {
         entry.payloads = forged_records();
     }
-    wire.send_extension(Extension::Run(run.clone()));
-    run.credential = Some(genuine);
+    send(wire, kind, run.clone());
+    run.senders = vec![genuine];
     run.sections.clear();
-    wire.send_extension(Extension::Run(run));
+    send(wire, kind, run);
 }

@@ -8,6 +8,7 @@ use felix_uring_protocol::wire::internal::Payloads;
 use super::script::{RunTamper, Setup};
 use crate::catalog::{node_index, Acknowledge, TENANTS};
 use crate::core::{CoreInput, HEALED_QUEUE_CAPACITY, NARROW_IN_FLIGHT};
+use crate::network::RunsRead;
 use crate::tenancy::Tenancy;
 use crate::workload::{mint_with, unmarked_record, Subject};
 use crate::world::World;
@@ -228,7 +229,7 @@ fn a_read_travels_as_one_run_to_each_own_core(world: &mut World) {
 }
 
 fn an_owner_without_runs_gets_lone_publishes(world: &mut World) {
-    world.env.network.reads_runs[OWNER] = false;
+    world.env.network.runs_read[OWNER] = RunsRead::None;
     warm_up(world);
     assert_eq!(read_for(world, 100), Ends::stored(READ));
 }

@@ -118,16 +118,26 @@ impl Clients {
         });
     }
 
-    /// Acknowledges batches of one read, with one write to their stream. `owner` has stored them, if they were forwarded.
+    /// Acknowledges batches, with one write for those of each read. `owner` has stored them, if they were forwarded.
     pub(crate) fn handle_stored(
         &mut self,
         cx: &mut Context<impl Host>,
         owner: Option<&NodeId>,
         stored: &[StoredBatch],
     ) {
-        let Some(StoredBatch { batch: first, .. }) = stored.first() else {
-            return;
-        };
+        let read_of = |stored: &StoredBatch| (stored.batch.origin, stored.batch.taken_at);
+        for of_one_read in stored.chunk_by(|a, b| read_of(a) == read_of(b)) {
+            self.acknowledge_read(cx, owner, of_one_read);
+        }
+    }
+
+    fn acknowledge_read(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        owner: Option<&NodeId>,
+        stored: &[StoredBatch],
+    ) {
+        let first = &stored[0].batch;
         let batches = stored.iter().map(|stored| &stored.batch);
         let publishes = batches.clone().map(ClientBatch::count).sum();
         let bytes = batches.clone().map(|batch| batch.bytes).sum();
@@ -148,7 +158,7 @@ impl Clients {
         });
     }
 
-    pub(super) fn handle_failed(
+    pub(crate) fn handle_failed(
         &mut self,
         cx: &mut Context<impl Host>,
         batch: &ClientBatch,

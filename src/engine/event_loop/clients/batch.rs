@@ -1,5 +1,5 @@
-//! Joins the small publishes that one read of a client stream holds for one shard into a *batch*, which is one append, and
-//! hands the read's batches on together. Nothing waits for more to arrive.
+//! Joins the small publishes that one read of a client stream holds for one shard into a *batch*, which has one outcome, and
+//! hands the batches to the runs of the turn.
 //!
 //! Invariant: at most one batch of a shard is open, so the order of the open batches does not matter. The publishes of a
 //! stream to a shard leave in the order they came.
@@ -11,20 +11,19 @@ use felix_uring_protocol::machines::client_session::Written;
 use felix_uring_protocol::machines::prefetch;
 use felix_uring_protocol::machines::stream::Sequenced;
 use felix_uring_protocol::wire::client::{ProducerSequence, Refusal};
-use felix_uring_protocol::wire::internal::{Payloads, MAX_RUN_ENTRIES};
+use felix_uring_protocol::wire::internal::Payloads;
 
 use super::auth::Identity;
-use super::runs::LocalRuns;
 use super::stream::Stream;
 use super::Router;
-use crate::event_loop::context::{ClientBatch, ClientPublish, StreamOp, Waiter, Work};
-use crate::event_loop::forwarding::{OpenRuns, Publish};
+use crate::event_loop::context::{BatchWaiter, ClientBatch, ClientPublish, StreamOp, Waiter, Work};
+use crate::event_loop::forwarding::ForwardedBatch;
 use crate::event_loop::host::Host;
 
 /// Past this size, copying the records costs more than the requests that it saves.
 const MAX_JOINED_BYTES: usize = 32 << 10;
-/// Shards with an open batch. All may go into one run.
-const MAX_OPEN: usize = MAX_RUN_ENTRIES / 2;
+/// Shards with an open batch. One byte holds the index of any.
+const MAX_OPEN: usize = 128;
 /// How many publishes a pipelining client is likely to have in one read.
 const LIKELY_PUBLISHES: usize = 64;
 const BUCKETS: usize = 256;
@@ -166,7 +165,7 @@ impl<H: Host> Stream<'_, H> {
         None
     }
 
-    /// Sends the open batches to their owners: one run for each core of this broker, and one for each other broker.
+    /// Adds the open batches to the runs for their cores, or for the brokers that own their shards.
     pub(super) fn submit_batches(
         &mut self,
         router: &mut Router<'_>,
@@ -182,8 +181,8 @@ impl<H: Host> Stream<'_, H> {
             links,
             forwards,
         } = router;
-        let mut local = LocalRuns::new(batches.open.len());
-        let mut remote = OpenRuns::new(self.cx, &identity.sender, self.id, batches.open.len());
+        let tenant = self.cx.tenant(&identity.grant.tenant);
+        forwards.begin_read(self.cx, links, leader, &mut self.state.last_forwarded);
         self.count_submitted(&batches.open);
         self.cx.count_writer(&mut self.conn.last_write);
         batches.newest.fill(0);
@@ -192,21 +191,23 @@ impl<H: Host> Stream<'_, H> {
                 self.submit_sequenced(&identity, first, batch);
                 continue;
             }
-            let publish = Publish {
-                route: batch.shard,
-                payloads: batch.first.followed_by(&batch.rest),
-                batch: batch.waiter,
-            };
-            if batch.is_forwarded
-                || forwards.must_queue(&self.cx.me, self.id, &batch.shard.shard_id)
-            {
-                forwards.publish(self.cx, links, leader, &mut remote, publish);
+            let route = batch.shard;
+            let payloads = batch.first.followed_by(&batch.rest);
+            if batch.is_forwarded || forwards.must_queue(&self.cx.me, self.id, &route.shard_id) {
+                let forwarded = ForwardedBatch {
+                    route,
+                    tenant,
+                    sender: &identity.sender,
+                    payloads,
+                    batch: batch.waiter,
+                };
+                forwards.publish(self.cx, links, leader, forwarded);
             } else {
-                local.push(publish);
+                let waiter = BatchWaiter::Client(batch.waiter, route.generation);
+                self.cx
+                    .gather(tenant, route, payloads, &identity.grant, waiter);
             }
         }
-        forwards.send_runs(self.cx, links, leader, remote);
-        self.submit_runs(&identity, local);
     }
 
     fn count_submitted(&self, batches: &[Batch<'_>]) {

@@ -20,7 +20,6 @@ mod publish;
 mod quota;
 mod requests;
 mod reservations;
-mod runs;
 mod stream;
 mod subscribe;
 mod subscriptions;
@@ -40,7 +39,7 @@ use felix_uring_protocol::machines::quota::Direction;
 use felix_uring_protocol::machines::scheduler::Activity;
 use felix_uring_protocol::wire::client::messages::GroupRecords;
 
-use super::context::{Admission, Context, LastWrite, Slots, Timer, Waiter};
+use super::context::{Admission, Context, LastWrite, Timer, Waiter};
 use super::forwarding::{ForwardEnd, ForwardWork, Forwards};
 use super::host::{Host, Network};
 use super::links::Links;
@@ -66,8 +65,6 @@ struct Shared {
     acks: acks::AckScratch,
     /// Its clones count the streams that wait for the key of their token.
     awaiting_keys: Rc<()>,
-    /// The runs in flight to this broker's own cores.
-    runs: Slots<runs::RunBatches>,
     subscriptions: Subscriptions,
     answers: answers::Answers,
     usage: usage::Usage,

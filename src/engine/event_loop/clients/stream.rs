@@ -26,6 +26,7 @@ use super::quota::{stores_more, StreamQuota};
 use super::usage::StreamUsage;
 use super::{Connection, Router, Shared};
 use crate::event_loop::context::Context;
+use crate::event_loop::forwarding::RunRound;
 use crate::event_loop::host::{Host, Network};
 use crate::event_loop::internal_fault::internal_fault;
 use crate::metrics::{ClientCode, FrameFault};
@@ -50,6 +51,7 @@ pub(super) struct StreamState {
     pub usage: StreamUsage,
     pub quota: StreamQuota,
     pub reader: FrameReader,
+    pub last_forwarded: RunRound,
     /// Bytes of an incomplete frame, as last counted.
     buffered_bytes: usize,
     /// Bytes reserved for the rest of that frame, as last counted.
@@ -77,6 +79,7 @@ impl StreamState {
             has_timer: false,
             usage: StreamUsage::default(),
             quota: StreamQuota::default(),
+            last_forwarded: RunRound::default(),
             reader: FrameReader::new(ReadLimits::UNAUTHENTICATED),
             buffered_bytes: 0,
             reserved_bytes: 0,

@@ -74,6 +74,14 @@ fn refusal_of(message: &CoreMessage, failure: Failure) -> Reply {
 impl<H: Host> Context<H> {
     /// Sends a request to the core that owns its shard and returns the request id.
     pub(crate) fn request(&mut self, core: u16, request: Request, waiter: Waiter) -> u64 {
+        // A request must not overtake the publishes before it. The next read of a subscription follows none.
+        if !matches!(waiter, Waiter::Subscription { .. }) {
+            self.send_runs_to(core);
+        }
+        self.queue_request(core, request, waiter)
+    }
+
+    pub(super) fn queue_request(&mut self, core: u16, request: Request, waiter: Waiter) -> u64 {
         let is_read = waiter.is_read();
         let ticket = self.ticket(waiter);
         let tenant = self
@@ -156,7 +164,7 @@ impl<H: Host> Context<H> {
 
     /// Requests of this core without a reply, other than reads.
     pub(crate) fn pending_requests(&self) -> usize {
-        self.exchange.waiters.len() - self.exchange.reads
+        self.exchange.waiters.len() - self.exchange.reads + self.open_runs()
     }
 
     pub(crate) fn has_backlog(&self) -> bool {

@@ -27,6 +27,7 @@ use storage_uring::ReadBatch;
 use super::event_run::EventRun;
 use super::failure::Failure;
 use super::former;
+use super::publishers::Publishers;
 use super::runs::{Run, RunReply};
 use crate::transport::{EndpointId, StrayDatagram};
 
@@ -142,8 +143,7 @@ impl GroupWork {
 }
 
 pub enum Work {
-    /// With who has published it.
-    Append(Payloads, Arc<Grant>),
+    Append(Payloads, Publishers),
     /// Appends to any shards of the core. It gets one reply or more, each a [`Response::Run`].
     Run(Run),
     Stream(StreamOp, Arc<Grant>),

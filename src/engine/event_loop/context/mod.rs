@@ -11,9 +11,11 @@ mod exchange;
 mod failure;
 mod floors;
 mod former;
+mod gather;
 mod held;
 mod message;
 mod meters;
+mod publishers;
 mod retention;
 mod runs;
 mod slots;
@@ -45,15 +47,17 @@ pub(super) use answers::Room;
 pub(super) use event_run::{EventFields, EventRun, EventRuns};
 pub(super) use exchange::Ticket;
 pub(super) use failure::Failure;
+pub(super) use gather::BatchWaiter;
 pub(super) use message::{
     of_public, GroupWork, Inspection, Listing, Read, ReadRequest, Reply, Request, Response,
     SharedBatches, StreamOp, StreamReply, TrimOp, TrimReply, WatchRead, Work,
 };
 pub use message::{Control, CoreMessage};
 pub(super) use meters::{Admission, Meter, Throttled};
+pub(super) use publishers::Publishers;
 pub use retention::shard_of;
 pub(super) use retention::{follower_bound, key_of_stream};
-pub(super) use runs::{EndedEntry, Entry, Run, RunReply, FULL_RUN_BYTES};
+pub(super) use runs::{push_growing, Entry, Run, RunReply, FULL_RUN_BYTES};
 pub(super) use slots::{slot_of, Slots};
 pub(super) use storage::{
     clip, log_name, BackupRead, Fetch, ReadResult, Reader, StreamWrite, Writer,
@@ -102,6 +106,7 @@ pub struct Context<H: Host> {
     tenants: tenants::Tenants,
     exchange: exchange::Exchange,
     floors: floors::Floors,
+    gathering: gather::Gathering,
     held: held::Held,
     io: storage::LogIo,
     retention: retention::State,
@@ -164,6 +169,7 @@ impl<H: Host> Context<H> {
             tenants: tenants::Tenants::of(&setup.catalog, settings.busy_tenant_percent),
             exchange: exchange::Exchange::new(settings.cores),
             floors: floors::Floors::default(),
+            gathering: gather::Gathering::default(),
             held: held::Held::default(),
             io: storage::LogIo::default(),
             writes: writes::Writes::new(limits.first_window_bytes),

@@ -1,6 +1,6 @@
-//! Runs: the publishes that one read of a client holds for the shards of one core, as one request.
+//! Runs: the publishes that a turn has [gathered](super::gather) for the shards of one core, as one request.
 //!
-//! A run crosses to that core and takes its tenant's turn as a whole. There each *entry*, a batch for one shard, is served
+//! A run crosses to that core and takes its tenant's turn as a whole. There each *entry*, an append to one shard, is served
 //! under a ticket that points here. The entries that end in one turn share a reply, so a shard that
 //! stalls holds up no other.
 //!
@@ -8,32 +8,41 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::auth::Grant;
 use felix_uring_protocol::ids::{Generation, ShardId};
 use felix_uring_protocol::machines::outcome::Appended;
 use felix_uring_protocol::wire::internal::Payloads;
 
-use super::{Context, Failure, Reply, Request, Response, Slots, Ticket, Work};
+use super::{Context, Failure, Publishers, Reply, Request, Response, Slots, Ticket, Work};
 use crate::event_loop::host::Host;
 use crate::event_loop::internal_fault::internal_fault;
 
 /// A run of this size takes no further entry. That bounds the work between two looks at its tenant's share.
 pub(crate) const FULL_RUN_BYTES: usize = 32 << 10;
 
-/// Publishes of one tenant, under one credential.
+/// A run that has a few entries is likely to get about so many.
+const LIKELY_ENTRIES: usize = 64;
+
+/// Adds to a list of a run. Growing step by step would move its items each time.
+#[inline]
+pub(crate) fn push_growing<T>(list: &mut Vec<T>, item: T) {
+    if list.len() == list.capacity() && !list.is_empty() {
+        list.reserve(LIKELY_ENTRIES.max(list.len()));
+    }
+    list.push(item);
+}
+
+/// Publishes of one tenant.
 pub struct Run {
-    /// Never empty.
+    /// From 1 to 256. An entry's index is its id in replies.
     pub entries: Vec<Entry>,
-    pub grant: Arc<Grant>,
 }
 
 pub struct Entry {
-    /// Names the entry in replies; unique within its run.
-    pub id: u8,
     pub shard: Arc<ShardId>,
     /// The generation that it was admitted at.
     pub generation: Generation,
     pub payloads: Payloads,
+    pub publishers: Publishers,
 }
 
 /// The entries of a run that have ended since its previous reply.
@@ -54,6 +63,11 @@ impl Run {
         Request::new(Arc::clone(&first.shard), first.generation, Work::Run(self))
     }
 
+    /// Each with its id.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (u8, &Entry)> {
+        (0..=u8::MAX).zip(&self.entries)
+    }
+
     pub(super) fn held_bytes(&self) -> usize {
         let sections = self.entries.iter().map(|entry| entry.payloads.as_wire());
         sections.map(|section| section.len()).sum()
@@ -61,12 +75,12 @@ impl Run {
 
     /// The only reply to a run that is refused whole.
     pub(super) fn refusal(&self, failure: Failure) -> RunReply {
-        let refuse = |entry: &Entry| EndedEntry {
-            id: entry.id,
+        let refuse = |(id, _)| EndedEntry {
+            id,
             result: Err(failure),
         };
         RunReply {
-            ended: self.entries.iter().map(refuse).collect(),
+            ended: self.entries().map(refuse).collect(),
             is_last: true,
         }
     }
@@ -108,7 +122,7 @@ impl<H: Host> Context<H> {
     #[inline]
     pub(super) fn end_entry(&mut self, run: u64, id: u8, reply: Reply) {
         let Some(served) = self.runs.served.get_mut(run) else {
-            return;
+            return internal_fault(&self.metrics, "an entry of a run got a second reply");
         };
         let result = reply.and_then(|response| match response {
             Response::Appended(offsets) => Ok(offsets),
@@ -129,9 +143,8 @@ impl<H: Host> Context<H> {
     pub(crate) fn reply_to_runs(&mut self) {
         let mut due = std::mem::take(&mut self.runs.due);
         for run in due.drain(..) {
-            let Some(served) = self.runs.served.get_mut(run) else {
-                continue;
-            };
+            let served = self.runs.served.get_mut(run);
+            let served = served.expect("INV-2: a run is served until its last reply");
             let ticket = served.ticket;
             let reply = RunReply {
                 ended: std::mem::take(&mut served.ended),

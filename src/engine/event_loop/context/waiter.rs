@@ -20,10 +20,8 @@ use super::{GroupWork, Room};
 use crate::transport::{ConnId, StreamId};
 
 pub(crate) enum Waiter {
-    /// A client's run with this token.
+    /// The batches of the run with this token.
     Run(u64),
-    /// One core's part of the peer's run with this token.
-    PeerRun(u64),
     /// Of an idempotent producer.
     Produce(ClientBatch),
     Query(Box<ClientQuery>),

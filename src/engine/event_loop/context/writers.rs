@@ -49,6 +49,8 @@ impl<H: Host> Context<H> {
 
     /// Another broker has forwarded for many clients.
     pub(crate) fn note_many_forwarded_writers(&self) {
-        self.settings.writers.note_many_forwarded(self.writers.period);
+        self.settings
+            .writers
+            .note_many_forwarded(self.writers.period);
     }
 }

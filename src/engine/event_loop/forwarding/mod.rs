@@ -42,12 +42,13 @@ use pending::Pending;
 
 pub(super) use body::{ForwardBody, ForwardWork, Sender};
 pub(super) use end::{Done, ForwardEnd, ForwardFailure};
-pub(super) use run::{OpenRuns, Publish};
+pub(super) use run::{ForwardedBatch, RunRound};
 
 pub(super) struct Forwards {
     admission: Admission<Unsent>,
     alarm: Alarm,
     pending: Slots<Pending>,
+    open: run::OpenRuns,
     runs: Slots<run::SentRun>,
     orders: ForwardOrders,
     finished: VecDeque<(ForwardWork, ForwardEnd)>,
@@ -67,6 +68,7 @@ impl Forwards {
             admission: Admission::new(cx.limits.first_window_bytes),
             alarm: Alarm::default(),
             pending: Slots::default(),
+            open: run::OpenRuns::default(),
             runs: Slots::default(),
             orders: ForwardOrders::default(),
             finished: VecDeque::new(),
@@ -80,6 +82,7 @@ impl Forwards {
     /// Forwards whose outcome has not been polled.
     pub(super) fn len(&self) -> usize {
         let in_runs: usize = self.runs.values().map(run::SentRun::unanswered).sum();
+        let in_runs = in_runs + self.open.entries();
         self.admission.waiting() + in_runs + self.pending.len() + self.finished.len()
     }
 

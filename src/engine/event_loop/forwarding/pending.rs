@@ -12,7 +12,7 @@ use felix_uring_protocol::machines::MonoTime;
 use super::admission::Unsent;
 use super::order::{ChainId, ForwardOrders};
 use super::{ForwardBody, ForwardWork};
-use crate::event_loop::context::{Context, Request, Waiter, Work};
+use crate::event_loop::context::{Context, Publishers, Request, Waiter, Work};
 use crate::event_loop::host::Host;
 use crate::event_loop::links::{LinkId, LinkPlace, Links, Requester};
 use crate::transport::{ConnId, StreamId};
@@ -161,7 +161,8 @@ impl Pending {
     pub(super) fn send_here(&self, cx: &mut Context<impl Host>, id: u64) {
         let work = match &self.body.work {
             ForwardWork::Publish(payloads, _) => {
-                Work::Append(payloads.clone(), Arc::clone(&self.body.sender.grant))
+                let publishers = Publishers::One(Arc::clone(&self.body.sender.grant));
+                Work::Append(payloads.clone(), publishers)
             }
             ForwardWork::Cache(request, client) => Work::Cache(request.clone(), client.room.bytes),
         };

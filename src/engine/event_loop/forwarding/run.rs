@@ -1,8 +1,11 @@
-//! The fast way of a forwarded publish: the small batches that one read of a client holds for one owner travel as a *run*.
+//! The fast way of a forwarded publish: the small batches that a turn has read for one owner travel as a *run*.
 //!
-//! A run is one request of its link, with one credential and one timeout. Each batch is an *entry*, with its own place in
-//! its [window](super::admission) and its [chain](super::order). A batch that has to wait joins no run, and an entry that is
+//! A run is one request of its link, with one timeout. Each batch is an *entry*, with its client's credential and its own place
+//! in its [window](super::admission) and its [chain](super::order). A batch that has to wait joins no run, and an entry that is
 //! not stored becomes a [`Pending`] forward in the same place. So a run has no rules for waiting or retries.
+//!
+//! Invariant: the open runs hold at most one batch of each chain, and nothing later of that chain is sent before them. So the
+//! order of the open runs does not matter.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,34 +17,38 @@ use felix_uring_protocol::machines::convert::{failure_of_entry, PeerReply};
 use felix_uring_protocol::machines::forward_order::Turn;
 use felix_uring_protocol::machines::outcome::{ForwardKind, SendResult, Target, UnknownCause};
 use felix_uring_protocol::machines::peer::StreamSlot;
+use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{
-    EntryOutcome, OutgoingSection, Payloads, RunAnswer, RunEntry,
+    EntryOutcome, OutgoingSection, Payloads, RunAnswer, RunEntry, MAX_RUN_ENTRIES,
 };
 
 use super::admission::{Admitted, Unsent};
 use super::order::{EntryPlace, OrderKey};
 use super::pending::{stream_of_origin, Pending};
 use super::{ForwardBody, ForwardWork, Forwards, Sender};
-use crate::event_loop::context::{ClientBatch, Context, StoredBatch, FULL_RUN_BYTES};
+use crate::event_loop::context::{push_growing, ClientBatch, Context, StoredBatch, FULL_RUN_BYTES};
 use crate::event_loop::host::Host;
-use crate::event_loop::links::{LinkId, LinkPlace, Links, OutgoingRun};
+use crate::event_loop::links::{LinkId, LinkPlace, Links, OutgoingRun, RunKind};
 use crate::event_loop::replication::Leader;
 use crate::metrics::FrameFault;
-use crate::transport::{ConnId, StreamId};
 
 /// A larger batch gains too little to be worth a copy, and travels alone.
 pub(super) const MAX_ENTRY_BYTES: usize = 32 << 10;
+/// Bounds the search for a batch's run when many tenants, or many clients of an older owner, write at once.
+const MAX_OPEN_RUNS: usize = 32;
 
 /// A client's batch that has to be forwarded.
-pub(crate) struct Publish<'a> {
+pub(crate) struct ForwardedBatch<'a> {
     pub route: &'a ShardRoute,
+    pub tenant: Tenant,
+    pub sender: &'a Rc<Sender>,
     pub payloads: Payloads,
     pub batch: ClientBatch,
 }
 
-impl Publish<'_> {
-    fn alone(self, cx: &Context<impl Host>, sender: &Rc<Sender>) -> Unsent {
+impl ForwardedBatch<'_> {
+    fn alone(self, cx: &Context<impl Host>) -> Unsent {
         Unsent {
             target: Target {
                 node: cx.node_id(self.route.leader).clone(),
@@ -49,7 +56,7 @@ impl Publish<'_> {
             },
             body: ForwardBody {
                 shard_id: Arc::clone(&self.route.shard_id),
-                sender: Rc::clone(sender),
+                sender: Rc::clone(self.sender),
                 origin: self.batch.origin,
                 work: ForwardWork::Publish(self.payloads, self.batch),
             },
@@ -58,22 +65,27 @@ impl Publish<'_> {
     }
 }
 
-/// The runs of one read until [`Forwards::send_runs`]. It takes at most one batch for each shard, and 256 in all.
-pub(crate) struct OpenRuns<'a> {
-    sender: &'a Rc<Sender>,
-    /// The link's stream for entries that follow nothing in flight. It is the same for each read of a client's stream, so
-    /// that an entry can mostly follow its predecessor without leaving its run.
-    usual_stream: StreamSlot,
-    /// How many batches the read has.
-    batches: usize,
+/// Counts how often the open runs have been sent. A client stream remembers the round of its last read.
+#[derive(Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RunRound(u64);
+
+/// The runs until [`Forwards::send_runs`], which comes before any change of the routes.
+#[derive(Default)]
+pub(super) struct OpenRuns {
+    round: RunRound,
     runs: Vec<OpenRun>,
+    /// One of them is full, or there are too many.
+    are_due: bool,
 }
 
 struct OpenRun {
     owner: NodeIdx,
     link: LinkId,
+    kind: RunKind,
     stream: StreamSlot,
+    tenant: Tenant,
     bytes: usize,
+    senders: Vec<(u8, Rc<Sender>)>,
     sections: Vec<OutgoingSection>,
     waiting: Vec<Option<Waiting>>,
 }
@@ -89,7 +101,8 @@ struct Waiting {
 /// What a run has sent. It is kept for the entries that are tried again.
 struct Content {
     owner: NodeId,
-    sender: Rc<Sender>,
+    /// The sender of the entries from each id on.
+    senders: Vec<(u8, Rc<Sender>)>,
     sent_at: MonoTime,
     sections: Vec<OutgoingSection>,
 }
@@ -101,81 +114,101 @@ pub(super) struct SentRun {
     place: LinkPlace,
 }
 
-impl<'a> OpenRuns<'a> {
-    pub(crate) fn new(
-        cx: &Context<impl Host>,
-        sender: &'a Rc<Sender>,
-        origin: (ConnId, StreamId),
-        batches: usize,
-    ) -> Self {
-        Self {
-            sender,
-            usual_stream: stream_of_origin(cx, origin, 0),
-            batches,
-            runs: Vec::new(),
-        }
-    }
-
+impl OpenRuns {
     /// The link to the shard's owner, if a run can carry the batch there.
     #[inline]
     fn link_for(
         &self,
         cx: &Context<impl Host>,
         links: &Links,
-        publish: &Publish<'_>,
-    ) -> Option<LinkId> {
+        publish: &ForwardedBatch<'_>,
+    ) -> Option<(LinkId, RunKind)> {
         if publish.payloads.as_wire().len() > MAX_ENTRY_BYTES {
             return None;
         }
         let owner = publish.route.leader;
         match self.runs.iter().find(|run| run.owner == owner) {
-            Some(run) => Some(run.link),
+            Some(run) => Some((run.link, run.kind)),
             None => links.link_for_runs(cx.node_id(owner)),
         }
     }
 
-    /// The run that takes the next entry for this stream of the owner's link.
+    /// The run that takes the batch on this stream of the owner's link.
     #[inline]
-    fn run_for(&mut self, owner: NodeIdx, link: LinkId, stream: StreamSlot) -> &mut OpenRun {
-        let takes_it =
-            |run: &OpenRun| run.link == link && run.stream == stream && run.bytes < FULL_RUN_BYTES;
+    fn run_for(
+        &mut self,
+        publish: &ForwardedBatch<'_>,
+        (link, kind): (LinkId, RunKind),
+        stream: StreamSlot,
+    ) -> &mut OpenRun {
+        let takes_it = |run: &OpenRun| {
+            run.link == link
+                && run.stream == stream
+                && run.tenant == publish.tenant
+                && (kind == RunKind::Shared || run.ends_with(publish.sender))
+                && !run.is_full()
+        };
         let index = self.runs.iter().position(takes_it).unwrap_or_else(|| {
             self.runs.push(OpenRun {
-                owner,
+                owner: publish.route.leader,
                 link,
+                kind,
                 stream,
+                tenant: publish.tenant,
                 bytes: 0,
+                senders: Vec::new(),
                 sections: Vec::new(),
-                waiting: Vec::with_capacity(self.batches),
+                waiting: Vec::new(),
             });
+            self.are_due |= self.runs.len() >= MAX_OPEN_RUNS;
             self.runs.len() - 1
         });
         &mut self.runs[index]
     }
+
+    pub(super) fn entries(&self) -> usize {
+        self.runs.iter().map(|run| run.waiting.len()).sum()
+    }
 }
 
 impl OpenRun {
+    fn is_full(&self) -> bool {
+        self.bytes >= FULL_RUN_BYTES || self.waiting.len() == MAX_RUN_ENTRIES
+    }
+
+    fn ends_with(&self, sender: &Rc<Sender>) -> bool {
+        let last = self.senders.last();
+        last.is_some_and(|(_, last)| Rc::ptr_eq(last, sender))
+    }
+
     #[inline]
-    fn push(&mut self, publish: Publish<'_>, permit: Option<Permit>, place: EntryPlace) {
-        let Publish {
+    fn push(&mut self, publish: ForwardedBatch<'_>, permit: Option<Permit>, place: EntryPlace) {
+        let ForwardedBatch {
             route,
+            sender,
             payloads,
             batch,
+            ..
         } = publish;
+        let id = self.waiting.len() as u8;
+        if !self.ends_with(sender) {
+            self.senders.push((id, Rc::clone(sender)));
+        }
         let entry = RunEntry {
-            id: self.waiting.len() as u8,
+            id,
             shard: route.shard_id.shard,
             generation: route.generation,
             payloads,
         };
-        self.section_for(&route.shard_id).entries.push(entry);
+        push_growing(&mut self.section_for(&route.shard_id).entries, entry);
         self.bytes += batch.bytes;
-        self.waiting.push(Some(Waiting {
+        let waiting = Waiting {
             batch,
             generation: route.generation,
             permit: permit.map(Box::new),
             place,
-        }));
+        };
+        push_growing(&mut self.waiting, Some(waiting));
     }
 
     #[inline]
@@ -184,15 +217,9 @@ impl OpenRun {
             section.stream.name == shard.name && section.stream.namespace == shard.namespace
         };
         if !self.sections.last().is_some_and(is_same_stream) {
-            // Most reads are for one stream, so the first section gets room for all entries.
-            let likely = if self.sections.is_empty() {
-                self.waiting.capacity()
-            } else {
-                1
-            };
             self.sections.push(OutgoingSection {
                 stream: Arc::clone(shard),
-                entries: Vec::with_capacity(likely),
+                entries: Vec::new(),
             });
         }
         self.sections.last_mut().expect("there is one by now")
@@ -200,6 +227,11 @@ impl OpenRun {
 }
 
 impl Content {
+    fn sender_of(&self, id: u8) -> &Rc<Sender> {
+        let found = self.senders.iter().rfind(|(first_id, _)| *first_id <= id);
+        &found.expect("the first sender starts at id 0").1
+    }
+
     /// The shard and the payloads of the entry with this id.
     fn entry(&self, id: u8) -> (ShardId, Payloads) {
         let found = self.sections.iter().find_map(|section| {
@@ -221,6 +253,22 @@ fn unanswered(waiting: Vec<Option<Waiting>>) -> impl Iterator<Item = (u8, Waitin
 }
 
 impl Forwards {
+    /// Call it before the batches of a read, which has at most one for each shard. `last` belongs to the client's stream.
+    #[inline]
+    pub(crate) fn begin_read<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        links: &mut Links,
+        leader: &mut Leader,
+        last: &mut RunRound,
+    ) {
+        // The stream may have batches in the open runs, which the new ones must follow.
+        if *last == self.open.round || self.open.are_due {
+            self.send_runs(cx, links, leader);
+        }
+        *last = self.open.round;
+    }
+
     /// Adds a batch to a run, or else starts it as a forward of its own.
     #[inline]
     pub(crate) fn publish<H: Host>(
@@ -228,30 +276,37 @@ impl Forwards {
         cx: &mut Context<H>,
         links: &mut Links,
         leader: &mut Leader,
-        open: &mut OpenRuns<'_>,
-        publish: Publish<'_>,
+        publish: ForwardedBatch<'_>,
     ) {
         cx.metrics.forwards_in_flight.add(publish.batch.count());
         let route = publish.route;
         let owner = cx.node_id(route.leader);
-        let link = open.link_for(cx, links, &publish);
+        let link = self.open.link_for(cx, links, &publish);
         let Some(link) = link.filter(|_| !self.is_too_late(cx, owner)) else {
-            let forward = publish.alone(cx, open.sender);
+            let forward = publish.alone(cx);
             return self.offer(cx, links, leader, forward);
         };
         let bytes = publish.payloads.as_wire().len();
         let Some(Admitted(permit)) = self.try_admit(cx, &route.shard_id, owner, bytes) else {
-            let forward = publish.alone(cx, open.sender);
+            let forward = publish.alone(cx);
             return self.wait_for_room(cx, forward);
         };
-        let key = OrderKey::new(publish.batch.origin, &route.shard_id);
-        let Some((place, stream)) = self.orders.try_begin_entry(key, owner, open.usual_stream)
-        else {
-            let forward = publish.alone(cx, open.sender);
+        let origin = publish.batch.origin;
+        let key = OrderKey::new(origin, &route.shard_id);
+        // A client stream always prefers the same stream of the link, so that an entry can mostly follow its predecessor
+        // there. That also divides the credentials among the streams' tables.
+        let usual_stream = stream_of_origin(cx, origin, 0);
+        let Some((place, stream)) = self.orders.try_begin_entry(key, owner, usual_stream) else {
+            let forward = publish.alone(cx);
             return self.begin(cx, links, leader, forward, permit);
         };
-        open.run_for(route.leader, link, stream)
-            .push(publish, permit, place);
+        let run = self.open.run_for(&publish, link, stream);
+        run.push(publish, permit, place);
+        self.open.are_due |= run.is_full();
+    }
+
+    pub(crate) fn has_open_runs(&self) -> bool {
+        !self.open.runs.is_empty()
     }
 
     pub(crate) fn send_runs<H: Host>(
@@ -259,25 +314,29 @@ impl Forwards {
         cx: &mut Context<H>,
         links: &mut Links,
         leader: &mut Leader,
-        open: OpenRuns<'_>,
     ) {
-        for run in open.runs {
+        self.open.round.0 += 1;
+        self.open.are_due = false;
+        let mut runs = std::mem::take(&mut self.open.runs);
+        for run in runs.drain(..) {
             // A link sends at once only if it has nothing else to report or to write.
             self.run(cx, links, leader);
             let content = Rc::new(Content {
                 owner: cx.node_id(run.owner).clone(),
-                sender: Rc::clone(open.sender),
+                senders: run.senders,
                 sent_at: cx.mono,
                 sections: run.sections,
             });
+            let senders = content.senders.iter();
             let outgoing = OutgoingRun {
                 token: self.runs.next_token(),
+                kind: run.kind,
                 stream: run.stream,
-                tenant: &content.sender.grant.tenant,
-                credential: &content.sender.credential,
+                tenant: &content.sender_of(0).grant.tenant,
+                senders: senders.map(|(first_id, sender)| (*first_id, &sender.credential)),
                 sections: &content.sections,
             };
-            let Some(place) = links.send_run(cx, run.link, &outgoing) else {
+            let Some(place) = links.send_run(cx, run.link, outgoing) else {
                 // Each entry finds out for itself why the link takes nothing, and what to do about that.
                 for (entry, waiting) in unanswered(run.waiting) {
                     let id = self.take_out(&content, entry, waiting);
@@ -301,6 +360,7 @@ impl Forwards {
                 place,
             });
         }
+        self.open.runs = runs;
     }
 
     /// Ends the entries that are stored and returns them, with their owner. The other entries of the answer go on alone.
@@ -311,10 +371,16 @@ impl Forwards {
         run: u64,
         answer: RunAnswer,
     ) -> Option<(NodeId, Vec<StoredBatch>)> {
-        let content = Rc::clone(&self.runs.get(run)?.content);
+        let Some(sent) = self.runs.get(run) else {
+            // Only a peer that answers after its last answer gets here.
+            cx.metrics.frames_refused.inc(FrameFault::PeerLateAnswer);
+            return None;
+        };
+        let content = Rc::clone(&sent.content);
         let mut stored = Vec::with_capacity(answer.entries.len());
         for entry in answer.entries {
-            let by_id = &mut self.runs.get_mut(run)?.waiting;
+            let sent = self.runs.get_mut(run);
+            let by_id = &mut sent.expect("only its link ends a run").waiting;
             let Some(waiting) = by_id.get_mut(usize::from(entry.id)).and_then(Option::take) else {
                 cx.metrics.frames_refused.inc(FrameFault::PeerLateAnswer);
                 continue;
@@ -352,9 +418,8 @@ impl Forwards {
         run: u64,
         result: SendResult<PeerReply>,
     ) {
-        let Some(run) = self.runs.remove(run) else {
-            return;
-        };
+        let run = self.runs.remove(run);
+        let run = run.expect("INV-2: a link ends each request once");
         links.release_place(run.place);
         let result = match result {
             // Only an answer that names an entry can say that it is stored.
@@ -378,7 +443,7 @@ impl Forwards {
             },
             body: ForwardBody {
                 shard_id: Arc::new(shard),
-                sender: Rc::clone(&run.sender),
+                sender: Rc::clone(run.sender_of(entry)),
                 origin: waiting.batch.origin,
                 work: ForwardWork::Publish(payloads, waiting.batch),
             },

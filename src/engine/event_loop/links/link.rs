@@ -70,6 +70,7 @@ pub(super) struct Connection {
     is_open: bool,
     streams: [Option<(StreamId, FrameReader)>; ALL_STREAMS],
     pub runs: Support,
+    pub shared_runs: Support,
     pub multi_records: Support,
     /// The peer is about to close the connection, so it gets no further forwards.
     pub is_peer_stopping: bool,
@@ -159,6 +160,7 @@ impl Link {
             is_open: false,
             streams: Default::default(),
             runs: Support::Unknown,
+            shared_runs: Support::Unknown,
             multi_records: Support::Unknown,
             is_peer_stopping: false,
             handles: Default::default(),
@@ -335,7 +337,7 @@ fn take_run_answer(
     match machine.token_of(answer.correlation) {
         Some(Requester::Run(run)) => run_answers.push_back((run, answer)),
         // The machine counts the late answer to a run that has timed out.
-        Some(Requester::RunProbe(_)) | None => {}
+        Some(Requester::RunProbe(..)) | None => {}
         Some(_) => return Err(AnswerFault::NoRun),
     }
     Ok(end)

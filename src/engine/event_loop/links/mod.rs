@@ -37,7 +37,7 @@ use link::{Link, Support, PROBE_BYTES};
 
 pub(super) use fetches::{FetchResult, Fetcher, NoAnswer};
 pub(super) use places::LinkPlace;
-pub(super) use runs::OutgoingRun;
+pub(super) use runs::{OutgoingRun, RunKind};
 
 /// How long replication leaves a link alone that is being closed.
 const DRAINING_RETRY: Duration = Duration::from_millis(200);
@@ -53,7 +53,7 @@ pub(super) enum Requester {
     Usage,
     Fence(u64),
     Fetch(u64),
-    RunProbe(ConnectionEpoch),
+    RunProbe(RunKind, ConnectionEpoch),
     MultiRecordsProbe(ConnectionEpoch),
     /// Sent by the link itself, behind overdue requests. Any answer serves, so the peer need not know its kind.
     Marker,
@@ -64,7 +64,7 @@ impl Requester {
     fn is_extension(self) -> bool {
         matches!(
             self,
-            Self::VersionedForward(_) | Self::Run(_) | Self::RunProbe(_)
+            Self::VersionedForward(_) | Self::Run(_) | Self::RunProbe(..)
         )
     }
 }
@@ -333,7 +333,7 @@ impl Links {
                         Requester::Usage => survey(cx.agreed.latest.policy.own.digest),
                         // A run is never queued; see `send_run`.
                         Requester::Run(_) => None,
-                        Requester::RunProbe(_) => Extension::RunProbe(correlation).parts().ok(),
+                        Requester::RunProbe(kind, _) => kind.probe(correlation).parts().ok(),
                         Requester::MultiRecordsProbe(_) => no_batches(correlation),
                         Requester::Marker => {
                             link.report_overdue(cx);
@@ -360,10 +360,10 @@ impl Links {
                     }
                     Requester::Usage => self.usage.handle_answer(cx, link.machine.peer(), result),
                     Requester::Run(token) => return Some((token, ForwardEvent::RunEnded(result))),
-                    Requester::RunProbe(epoch) => {
+                    Requester::RunProbe(kind, epoch) => {
                         if let Some(conn) = link.conn.as_mut().filter(|conn| conn.epoch == epoch) {
                             let is_understood = matches!(result, SendResult::Ok(_));
-                            conn.runs = Support::after_probe(&result, is_understood);
+                            *conn.support_of(kind) = Support::after_probe(&result, is_understood);
                         }
                     }
                     Requester::MultiRecordsProbe(epoch) => {

@@ -15,14 +15,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::auth::Grant;
 use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::ids::{Generation, Offset, ShardId};
 use felix_uring_protocol::wire::internal::Payloads;
 use storage_uring::Completion;
 
-use super::{append_plain, Logs};
-use crate::event_loop::context::{Context, Failure, Ticket, Writer};
+use super::Logs;
+use crate::event_loop::context::{Context, Failure, Publishers, Ticket, Writer};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
 
@@ -201,7 +200,7 @@ pub(super) fn batch_failure(first: Option<Offset>, failure: Failure) -> Failure 
     }
 }
 
-impl BulkAppend<(Ticket, Arc<Grant>)> {
+impl BulkAppend<(Ticket, Publishers)> {
     /// True when that was the last piece.
     fn append_piece(
         &mut self,
@@ -217,8 +216,10 @@ impl BulkAppend<(Ticket, Arc<Grant>)> {
             true => Writer::Publish(self.waiter.0, self.first),
             false => Writer::Piece { batch: self.id },
         };
-        let (records, grant) = (self.records(piece), &self.waiter.1);
-        let offsets = append_plain(cx, log, self.generation, records, grant, writer)?;
+        let (_, publishers) = &self.waiter;
+        let offsets = publishers.with_labels(piece.from..piece.from + piece.count, |labels| {
+            cx.append(log, self.generation, self.records(piece), labels, writer)
+        })?;
         self.first.get_or_insert(Offset(offsets.start));
         self.appended += piece.count;
         Ok(piece.is_last)

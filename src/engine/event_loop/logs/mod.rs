@@ -11,19 +11,18 @@ mod read;
 mod trim;
 mod watch;
 
-use std::ops::Range;
 use std::sync::Arc;
 
-use felix_uring_protocol::auth::Grant;
 use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::ids::{Generation, Offset, ShardId};
 use felix_uring_protocol::machines::cache::watch::WatchFilter;
 use felix_uring_protocol::machines::outcome::Appended;
-use felix_uring_protocol::machines::stream::{plain_label, PLAIN_LABEL_BYTES};
 use felix_uring_protocol::wire::internal::Payloads;
 use storage_uring::{Completion, LogRef};
 
-use super::context::{Context, EventRuns, Failure, ReadRequest, Response, Ticket, Writer};
+use super::context::{
+    Context, EventRuns, Failure, Publishers, ReadRequest, Response, Ticket, Writer,
+};
 use super::host::Host;
 use super::replication::Leading;
 use crate::throttle::Throttle;
@@ -34,7 +33,7 @@ pub(super) use read::disk_reply;
 pub(super) use watch::watch_reply;
 
 pub(crate) struct Logs {
-    bulk: bulk::BulkQueue<(Ticket, Arc<Grant>)>,
+    bulk: bulk::BulkQueue<(Ticket, Publishers)>,
     /// Reads that wait for the next record.
     waiting: NameMap<LogRef, NameMap<Ticket, ReadRequest>>,
     runs: EventRuns<LogRef>,
@@ -69,7 +68,7 @@ impl Logs {
         shard: &Arc<ShardId>,
         generation: Generation,
         payloads: &Payloads,
-        grant: &Arc<Grant>,
+        publishers: &Publishers,
     ) -> Result<(), Failure> {
         cx.check_leads(shard, generation)?;
         if payloads.is_empty() {
@@ -79,26 +78,16 @@ impl Logs {
         let log = cx.main_log(shard)?;
         self.written.add(log, payloads.as_wire().len());
         if self.bulk.must_wait(shard, payloads) {
-            let waiter = (ticket, Arc::clone(grant));
+            let waiter = (ticket, publishers.clone());
             self.bulk.push(shard, generation, payloads.clone(), waiter);
             return Ok(());
         }
         let writer = Writer::Publish(ticket, None);
-        append_plain(cx, log, generation, payloads.iter(), grant, writer).map(drop)
+        let appended = publishers.with_labels(0..payloads.len(), |labels| {
+            cx.append(log, generation, payloads.iter(), labels, writer)
+        });
+        appended.map(drop)
     }
-}
-
-fn append_plain<'a>(
-    cx: &mut Leading<impl Host>,
-    log: LogRef,
-    generation: Generation,
-    records: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
-    publisher: &Grant,
-    writer: Writer,
-) -> Result<Range<u64>, Failure> {
-    let mut room = [0; PLAIN_LABEL_BYTES];
-    let label = plain_label(&publisher.sub, &mut room);
-    cx.append(log, generation, records, &[(0, label)], writer)
 }
 
 /// The completion of a batch, or of the last piece of one that starts at `first`.

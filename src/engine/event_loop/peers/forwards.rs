@@ -21,7 +21,7 @@ use felix_uring_protocol::wire::internal::{
 
 use super::requests::{find_route, find_stream, names, RequestId};
 use super::stream::{PeerRefusal, PeerStream};
-use crate::event_loop::context::{Failure, Request, Work};
+use crate::event_loop::context::{Failure, Publishers, Request, Work};
 use crate::event_loop::host::Host;
 use crate::event_loop::replication::Leader;
 
@@ -55,8 +55,8 @@ impl<'a> Presented<'a> {
     }
 
     /// What the credential stands for, once a forward has been admitted with it.
-    pub(super) fn grant(&self) -> Option<Arc<Grant>> {
-        self.verified.clone()?.ok()
+    pub(super) fn grant(&self) -> Option<&Arc<Grant>> {
+        self.verified.as_ref()?.as_ref().ok()
     }
 
     #[inline]
@@ -166,7 +166,7 @@ impl<H: Host> PeerStream<'_, H> {
         let mut presented = Presented::new(publish.credential.as_ref(), shard.tenant.as_str());
         let allows = may_publish(names(shard));
         let judged = self.judge(leader, route, shard.generation, &mut presented, allows);
-        let work = |grant| Ok(Work::Append(publish.payloads, grant));
+        let work = |grant| Ok(Work::Append(publish.payloads, Publishers::One(grant)));
         self.submit_forward(id, judged, &presented, work);
     }
 
@@ -215,7 +215,7 @@ impl<H: Host> PeerStream<'_, H> {
                 &mut presented,
                 &mut allows,
             );
-            let work = |grant| Ok(Work::Append(publish.payloads, grant));
+            let work = |grant| Ok(Work::Append(publish.payloads, Publishers::One(grant)));
             self.submit_forward(
                 RequestId::new(kind, publish.correlation),
                 judged,
@@ -238,7 +238,7 @@ impl<H: Host> PeerStream<'_, H> {
             Err(Denial::Redirect(owner)) => return self.redirect(id.correlation, &owner),
             Err(Denial::Refuse(refusal)) => return self.refuse(id.kind, id.correlation, refusal),
         };
-        match presented.grant().map(work) {
+        match presented.grant().cloned().map(work) {
             Some(Ok(work)) => {
                 let mut forward = Request::new(Arc::clone(&route.shard_id), route.generation, work);
                 forward.is_forwarded = true;

@@ -31,6 +31,8 @@ use admission::{Holder, PeerAdmission};
 use load::Load;
 use stream::{PeerStream, StreamState};
 
+pub(super) use runs::EndedPeerEntry;
+
 /// Close codes of the internal protocol's connections; for people reading a capture.
 const CLOSE_PROTOCOL_FAULT: u32 = 1;
 const CLOSE_REFUSED: u32 = 2;

@@ -116,8 +116,9 @@ impl<H: Host> PeerStream<'_, H> {
                     Err(fault) => self.close_for_unreadable(fault.reason()),
                 }
             }
-            Ok(Extension::Run(run)) => return self.serve_run(leader, run),
-            Ok(Extension::RunProbe(id)) => {
+            Ok(Extension::Run(run)) => return self.serve_run(leader, run.into()),
+            Ok(Extension::SharedRun(run)) => return self.serve_run(leader, run),
+            Ok(Extension::RunProbe(id) | Extension::SharedRunProbe(id)) => {
                 return self.answer_run(id, Vec::new(), Answered::Wholly)
             }
             // A refusal would answer only the first of its publishes, and the frame may have carried a credential.

@@ -1,23 +1,26 @@
-//! A peer's run of publishes: each core gets the entries for its shards as one request, and each of its replies is answered
-//! at once. So neither a shard nor a core that stalls holds up the others.
+//! A peer's run of publishes. Each entry is checked under its own credential, and joins the run that this turn gathers for
+//! its shard's core. Entries are answered as they end, so neither a shard nor a core that stalls holds up the others.
 //!
 //! A run counts as one request of its stream and of its tenant.
 
 use std::sync::Arc;
 
+use felix_uring_protocol::auth::Grant;
 use felix_uring_protocol::ids::{CorrelationId, ShardKind};
 use felix_uring_protocol::limits::Limit;
+use felix_uring_protocol::machines::outcome::Appended;
 use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{
-    self, EntryAnswer, EntryOutcome, Extension, Kind, RunAnswer, RunSection, Text,
+    Credential, EntryAnswer, EntryOutcome, Extension, HandleFault, Kind, RunAnswer, RunSender,
+    SharedRun, Text,
 };
 
 use super::forwards::{may_publish, Denial, Presented};
 use super::requests::{find_stream, refusal_of_write};
 use super::stream::PeerStream;
 use super::Peers;
-use crate::event_loop::context::{Context, EndedEntry, Entry, Failure, Run, RunReply, Waiter};
+use crate::event_loop::context::{BatchWaiter, Context, Failure};
 use crate::event_loop::host::Host;
 use crate::event_loop::replication::Leader;
 use crate::transport::{ConnId, StreamId};
@@ -29,105 +32,116 @@ pub(super) struct PeerRun {
     correlation: CorrelationId,
     tenant: Tenant,
     read_at: MonoTime,
-    /// How many cores have yet to send their last reply.
-    pending_cores: usize,
+    /// How many of its admitted entries have not ended.
+    open_entries: usize,
 }
 
-/// The entries of a run, sorted by what becomes of them.
-#[derive(Default)]
-struct Sorted {
-    parts: Vec<Part>,
-    denied: Vec<EntryAnswer>,
+/// The outcome of the entry `id` of the peer's run with the token `run`.
+pub(crate) struct EndedPeerEntry {
+    pub run: u64,
+    pub id: u8,
+    pub result: Result<Appended, Failure>,
 }
 
-/// The entries that go to one core.
-struct Part {
-    core: u16,
-    entries: Vec<Entry>,
-}
-
-impl Sorted {
-    /// The entries for `core`. A new list has room for `likely` entries.
-    #[inline]
-    fn entries_for(&mut self, core: u16, likely: usize) -> &mut Vec<Entry> {
-        let known = self.parts.iter().position(|part| part.core == core);
-        let index = known.unwrap_or_else(|| {
-            let entries = Vec::with_capacity(likely);
-            self.parts.push(Part { core, entries });
-            self.parts.len() - 1
-        });
-        &mut self.parts[index].entries
-    }
+/// The place of a run among the requests in flight.
+#[derive(Clone, Copy)]
+struct Place {
+    token: u64,
+    tenant: Tenant,
 }
 
 impl<H: Host> PeerStream<'_, H> {
-    pub(super) fn serve_run(&mut self, leader: &Leader, run: internal::Run) {
-        let credential = match self.state.credentials.look_up(run.handle, run.credential) {
-            Ok(credential) => credential.clone(),
+    pub(super) fn serve_run(&mut self, leader: &Leader, run: SharedRun) {
+        let credentials = match self.credentials_of(run.senders) {
+            Ok(credentials) => credentials,
             Err(fault) => return self.close_for_unreadable(fault.reason()),
         };
-        let tenant = run.tenant.as_str();
-        let mut presented = Presented::new(Some(&credential), tenant);
-        let mut sorted = Sorted::default();
-        for section in run.sections {
-            self.sort_section(leader, tenant, section, &mut presented, &mut sorted);
+        if run.has_many_writers {
+            self.cx.note_many_forwarded_writers();
         }
-        let Sorted { parts, mut denied } = sorted;
-        let Some(grant) = presented.grant().filter(|_| !parts.is_empty()) else {
+        let routes = Arc::clone(&self.cx.routes);
+        let tenant = run.tenant.as_str();
+        let mut senders = credentials.iter().peekable();
+        let mut presented = Presented::new(None, tenant);
+        // Only a verified credential proves the tenant, so the run asks for its place with its first admitted entry.
+        let mut place = None;
+        let mut admitted = 0;
+        let mut denied = Vec::new();
+        for section in run.sections {
+            let names = [tenant, section.namespace.as_str(), section.stream.as_str()];
+            let stream = find_stream(&routes, ShardKind::Stream, names);
+            let mut allows = may_publish(names);
+            self.count_requests(Kind::AuthorizedForwardPublish, section.entries.len() as u64);
+            for entry in section.entries {
+                while let Some((_, credential)) = senders.next_if(|(first, _)| *first <= entry.id) {
+                    presented = Presented::new(Some(credential), tenant);
+                    allows = may_publish(names);
+                }
+                let route = stream.map(|stream| stream?.shards.get(entry.shard as usize));
+                let judged =
+                    self.judge(leader, route, entry.generation, &mut presented, &mut allows);
+                let route = match judged {
+                    Ok(route) => route,
+                    Err(denial) => {
+                        denied.push(self.deny(entry.id, denial));
+                        continue;
+                    }
+                };
+                let grant = presented.grant();
+                let grant = grant.expect("OWN-1: a forward is served only with a valid credential");
+                let taken = place.get_or_insert_with(|| self.take_place(run.correlation, grant));
+                let Some(Place { token, tenant }) = *taken else {
+                    let overload = Failure::Full(Limit::PeerRequests).to_peer();
+                    denied.push(self.deny(entry.id, Denial::Refuse(overload)));
+                    continue;
+                };
+                let waiter = BatchWaiter::Peer {
+                    run: token,
+                    id: entry.id,
+                };
+                self.cx.gather(tenant, route, entry.payloads, grant, waiter);
+                admitted += 1;
+            }
+        }
+        let Some(place) = place.flatten() else {
             return self.answer_run(run.correlation, denied, Answered::Wholly);
         };
-        let tenant = self.cx.tenant(&grant.tenant);
-        if !self.load.take(self.cx, self.state, tenant) {
-            let overload = Failure::Full(Limit::PeerRequests).to_peer();
-            for entry in parts.iter().flat_map(|part| &part.entries) {
-                denied.push(self.deny(entry.id, Denial::Refuse(overload)));
-            }
-            return self.answer_run(run.correlation, denied, Answered::Wholly);
-        }
+        let served = self.runs.get_mut(place.token);
+        served
+            .expect("no reply is delivered during a read")
+            .open_entries = admitted;
         if !denied.is_empty() {
             self.answer_run(run.correlation, denied, Answered::Partly);
         }
-        let token = self.runs.insert(PeerRun {
-            origin: self.id,
-            correlation: run.correlation,
-            tenant,
-            read_at: self.cx.mono,
-            pending_cores: parts.len(),
-        });
-        for Part { core, entries } in parts {
-            let grant = Arc::clone(&grant);
-            let mut request = Run { entries, grant }.into_request();
-            request.is_forwarded = true;
-            self.cx.request(core, request, Waiter::PeerRun(token));
-        }
     }
 
-    fn sort_section(
+    /// The first id and the credential of each sender.
+    fn credentials_of(
         &mut self,
-        leader: &Leader,
-        tenant: &str,
-        section: RunSection,
-        presented: &mut Presented<'_>,
-        sorted: &mut Sorted,
-    ) {
-        let routes = Arc::clone(&self.cx.routes);
-        let names = [tenant, section.namespace.as_str(), section.stream.as_str()];
-        let stream = find_stream(&routes, ShardKind::Stream, names);
-        let mut allows = may_publish(names);
-        let count = section.entries.len();
-        self.count_requests(Kind::AuthorizedForwardPublish, count as u64);
-        for entry in section.entries {
-            let route = stream.map(|stream| stream?.shards.get(entry.shard as usize));
-            match self.judge(leader, route, entry.generation, presented, &mut allows) {
-                Ok(route) => sorted.entries_for(route.core.0, count).push(Entry {
-                    id: entry.id,
-                    shard: Arc::clone(&route.shard_id),
-                    generation: entry.generation,
-                    payloads: entry.payloads,
-                }),
-                Err(denial) => sorted.denied.push(self.deny(entry.id, denial)),
-            }
+        senders: Vec<RunSender>,
+    ) -> Result<Vec<(u8, Credential)>, HandleFault> {
+        let table = &mut self.state.credentials;
+        let look_up = |sender: RunSender| {
+            let credential = table.look_up(sender.handle, sender.credential)?;
+            Ok((sender.first_id, credential.clone()))
+        };
+        senders.into_iter().map(look_up).collect()
+    }
+
+    /// `None` if the tenant has its share of the requests in flight.
+    fn take_place(&mut self, correlation: CorrelationId, grant: &Grant) -> Option<Place> {
+        let tenant = self.cx.tenant(&grant.tenant);
+        if !self.load.take(self.cx, self.state, tenant) {
+            return None;
         }
+        let token = self.runs.insert(PeerRun {
+            origin: self.id,
+            correlation,
+            tenant,
+            read_at: self.cx.mono,
+            open_entries: 0,
+        });
+        Some(Place { token, tenant })
     }
 
     /// Counts an entry that is not stored, and returns its answer.
@@ -151,7 +165,7 @@ impl<H: Host> PeerStream<'_, H> {
     }
 
     #[inline]
-    fn answer_of(&self, EndedEntry { id, result }: EndedEntry) -> EntryAnswer {
+    fn answer_of(&self, &EndedPeerEntry { id, result, .. }: &EndedPeerEntry) -> EntryAnswer {
         match result {
             Ok(offsets) => EntryAnswer {
                 id,
@@ -185,19 +199,24 @@ pub(super) enum Answered {
 }
 
 impl Peers {
-    /// One core's reply for some of its entries of a run.
-    pub(crate) fn handle_run_reply(
+    /// Answers entries, with one frame for those of each run.
+    pub(crate) fn handle_ended_entries(
         &mut self,
         cx: &mut Context<impl Host>,
-        token: u64,
-        reply: RunReply,
+        ended: &[EndedPeerEntry],
     ) {
-        let Some(run) = self.runs.get_mut(token) else {
-            return;
-        };
-        run.pending_cores -= usize::from(reply.is_last);
+        for of_one_run in ended.chunk_by(|a, b| a.run == b.run) {
+            self.answer_entries(cx, of_one_run);
+        }
+    }
+
+    fn answer_entries(&mut self, cx: &mut Context<impl Host>, ended: &[EndedPeerEntry]) {
+        let token = ended[0].run;
+        let run = self.runs.get_mut(token);
+        let run = run.expect("INV-2: a peer's run is kept until its last entry has ended");
+        run.open_entries -= ended.len();
         let run = *run;
-        let answered = if run.pending_cores == 0 {
+        let answered = if run.open_entries == 0 {
             self.runs.remove(token);
             self.load.release(run.tenant);
             Answered::Wholly
@@ -207,14 +226,10 @@ impl Peers {
         let took_us = cx.micros_since(run.read_at);
         cx.metrics
             .peer_publish_us
-            .record_many_us(took_us, reply.ended.len() as u64);
+            .record_many_us(took_us, ended.len() as u64);
         let sent = self.with_stream(cx, run.origin, |stream| {
             stream.state.in_flight -= usize::from(answered == Answered::Wholly);
-            let entries = reply
-                .ended
-                .into_iter()
-                .map(|ended| stream.answer_of(ended))
-                .collect();
+            let entries = ended.iter().map(|ended| stream.answer_of(ended)).collect();
             stream.answer_run(run.correlation, entries, answered);
         });
         if sent.is_none() {

@@ -97,6 +97,8 @@ impl RequestFrame {
             | Extension::Run(_)
             | Extension::RunProbe(_)
             | Extension::RunAnswer(_)
+            | Extension::SharedRun(_)
+            | Extension::SharedRunProbe(_)
             | Extension::ConditionalOk(_) => return None,
         })
     }

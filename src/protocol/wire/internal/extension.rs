@@ -19,6 +19,7 @@ use super::message::{Bootstrap, CacheOp, Records, ShardRef};
 use super::multi_publish::{MultiPublish, MultiPublishWriter};
 use super::multi_records::{decode_list, BatchAnswer, LogBatch};
 use super::run::{Run, RunAnswer};
+use super::shared_run::SharedRun;
 use super::source::FieldSource;
 use super::text::Text;
 use crate::ids::{CorrelationId, Generation};
@@ -72,6 +73,7 @@ pub(super) trait ExtensionSource: FieldSource {
     fn multi_publish(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error>;
     fn handle_publish(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error>;
     fn run(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error>;
+    fn shared_run(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error>;
     fn run_answer(&mut self, correlation: CorrelationId) -> Result<RunAnswer, Self::Error>;
     fn log_batches(&mut self) -> Result<Vec<LogBatch>, Self::Error>;
     fn batch_answers(&mut self) -> Result<Vec<BatchAnswer>, Self::Error>;
@@ -163,6 +165,13 @@ impl ExtensionSource for Fields {
             return Ok(Extension::RunProbe(correlation));
         }
         Run::decode(correlation, self).map(Extension::Run)
+    }
+
+    fn shared_run(&mut self, correlation: CorrelationId) -> Result<Extension, Self::Error> {
+        if self.rest().is_empty() {
+            return Ok(Extension::SharedRunProbe(correlation));
+        }
+        SharedRun::decode(correlation, self).map(Extension::SharedRun)
     }
 
     fn run_answer(&mut self, correlation: CorrelationId) -> Result<RunAnswer, Self::Error> {
@@ -257,6 +266,9 @@ pub enum Extension {
     /// That kind with nothing but a correlation id: asks whether the peer reads it.
     RunProbe(CorrelationId),
     RunAnswer(RunAnswer),
+    SharedRun(SharedRun),
+    /// That kind with nothing but a correlation id: asks whether the peer reads it.
+    SharedRunProbe(CorrelationId),
 }
 
 impl Extension {
@@ -330,6 +342,7 @@ impl Extension {
             ExtensionKind::MultiPublish => fields.multi_publish(correlation)?,
             ExtensionKind::HandlePublish => fields.handle_publish(correlation)?,
             ExtensionKind::Run => fields.run(correlation)?,
+            ExtensionKind::SharedRun => fields.shared_run(correlation)?,
             ExtensionKind::RunAnswer => Self::RunAnswer(fields.run_answer(correlation)?),
             ExtensionKind::MultiRecords => Self::MultiRecords(correlation, fields.log_batches()?),
             ExtensionKind::MultiRecordsOk => {
@@ -486,6 +499,16 @@ impl Extension {
             Self::RunProbe(correlation) => {
                 head.put_u64(correlation.0);
                 ExtensionKind::Run
+            }
+            Self::SharedRun(run) => {
+                let mut body = Vec::new();
+                run.put(&mut body);
+                head.put_slice(&body);
+                ExtensionKind::SharedRun
+            }
+            Self::SharedRunProbe(correlation) => {
+                head.put_u64(correlation.0);
+                ExtensionKind::SharedRun
             }
             Self::RunAnswer(answer) => {
                 answer.put(head);

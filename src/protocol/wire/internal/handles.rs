@@ -1,4 +1,4 @@
-//! Credentials that cross a QUIC stream only once, in kinds 0x4614 and 0x4615.
+//! Credentials that cross a QUIC stream only once, in kinds 0x4614, 0x4615 and 0x4617.
 //!
 //! Both ends of the stream keep the same table of credentials, and a *handle* is an index into it. The first frame that
 //! needs a credential carries it.

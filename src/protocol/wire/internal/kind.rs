@@ -56,6 +56,7 @@ wire_codes! {
         HandlePublish = 0x4614,
         Run = 0x4615,
         RunAnswer = 0x4616,
+        SharedRun = 0x4617,
         Backup = 0x4620,
         BackupOk = 0x4621,
         Fetch = 0x4622,
@@ -85,7 +86,9 @@ impl ExtensionKind {
             | Self::FetchOk => Kind::ReplicateOk,
             Self::ConditionalOp => Kind::AuthorizedForwardCacheOp,
             Self::ConditionalOk => Kind::ForwardCacheOk,
-            Self::MultiPublish | Self::HandlePublish | Self::Run => Kind::AuthorizedForwardPublish,
+            Self::MultiPublish | Self::HandlePublish | Self::Run | Self::SharedRun => {
+                Kind::AuthorizedForwardPublish
+            }
             Self::RunAnswer => Kind::ForwardPublishOk,
         }
     }

@@ -35,6 +35,7 @@ mod multi_records_writer;
 mod payloads;
 mod reader;
 mod run;
+mod shared_run;
 mod sides;
 mod source;
 mod text;
@@ -79,6 +80,8 @@ pub use run::{
     run_frame, EntryAnswer, EntryOutcome, OutgoingSection, Run, RunAnswer, RunEntry, RunSection,
     MAX_RUN_ENTRIES,
 };
+#[doc(hidden)]
+pub use shared_run::{RunSender, SharedRun, SharedRunHead};
 pub use sides::{
     on_answer_event, on_request_event, refusal, unsupported_kind_refusal, AnswerFault, Inbound,
 };

@@ -90,15 +90,15 @@ pub enum EntryOutcome {
     },
 }
 
-fn read_id<S: FieldSource>(from: &mut S) -> Result<u8, S::Error> {
-    from.code("id", Some, |_| BodyError::BadValue { field: "id" })
+pub(super) fn read_id<S: FieldSource>(from: &mut S, field: &'static str) -> Result<u8, S::Error> {
+    from.code(field, Some, |_| BodyError::BadValue { field })
 }
 
 impl RunEntry {
     #[inline]
     pub(super) fn read<S: FieldSource>(from: &mut S) -> Result<Self, S::Error> {
         Ok(Self {
-            id: read_id(from)?,
+            id: read_id(from, "id")?,
             shard: from.varint("shard")?,
             generation: Generation(from.varint("generation")?),
             payloads: from.payloads()?,
@@ -107,6 +107,20 @@ impl RunEntry {
 }
 
 impl RunSection {
+    /// The sections that fill the rest of a body.
+    pub(super) fn decode_all(fields: &mut Fields) -> Result<Vec<Self>, BodyError> {
+        let mut sections = Vec::new();
+        while !fields.rest().is_empty() && sections.len() < MAX_RUN_ENTRIES {
+            sections.push(Self::decode(fields)?);
+        }
+        Ok(sections)
+    }
+
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
+        let names = [self.namespace.as_str(), self.stream.as_str()];
+        put_section(names, &self.entries, out);
+    }
+
     fn decode(fields: &mut Fields) -> Result<Self, BodyError> {
         let namespace = fields.text("namespace")?;
         let stream = fields.text("stream")?;
@@ -131,37 +145,19 @@ impl Run {
         correlation: CorrelationId,
         fields: &mut Fields,
     ) -> Result<Self, BodyError> {
-        let mut run = Self {
+        let run = Self {
             correlation,
             tenant: fields.text("tenant_id")?,
             handle: fields.u32("handle")?,
             credential: fields.optional("credential_present", "credential", |fields, _| {
                 fields.credential()
             })?,
-            sections: Vec::new(),
+            sections: RunSection::decode_all(fields)?,
         };
-        while !fields.rest().is_empty() && run.sections.len() < MAX_RUN_ENTRIES {
-            run.sections.push(RunSection::decode(fields)?);
-        }
-        match run.invalid_field() {
+        match invalid_entry_field(&run.sections) {
             Some(field) => Err(BodyError::BadValue { field }),
             None => Ok(run),
         }
-    }
-
-    /// The field that breaks a rule of entries, if one does.
-    pub(super) fn invalid_field(&self) -> Option<&'static str> {
-        let mut previous_id = None;
-        for entry in self.sections.iter().flat_map(|section| &section.entries) {
-            if previous_id >= Some(entry.id) {
-                return Some("id");
-            }
-            if entry.payloads.is_empty() {
-                return Some("payloads");
-            }
-            previous_id = Some(entry.id);
-        }
-        None
     }
 
     /// Writes what follows the frame's header.
@@ -175,10 +171,24 @@ impl Run {
             out,
         );
         for section in &self.sections {
-            let names = [section.namespace.as_str(), section.stream.as_str()];
-            put_section(names, &section.entries, out);
+            section.put(out);
         }
     }
+}
+
+/// The field that breaks a rule of entries, if one does.
+pub(super) fn invalid_entry_field(sections: &[RunSection]) -> Option<&'static str> {
+    let mut previous_id = None;
+    for entry in sections.iter().flat_map(|section| &section.entries) {
+        if previous_id >= Some(entry.id) {
+            return Some("id");
+        }
+        if entry.payloads.is_empty() {
+            return Some("payloads");
+        }
+        previous_id = Some(entry.id);
+    }
+    None
 }
 
 fn put_head(
@@ -197,7 +207,7 @@ fn put_head(
     }
 }
 
-fn put_section(names: [&str; 2], entries: &[RunEntry], out: &mut Vec<u8>) {
+pub(super) fn put_section(names: [&str; 2], entries: &[RunEntry], out: &mut Vec<u8>) {
     for name in names {
         put_prefixed(name.as_bytes(), out);
     }
@@ -219,7 +229,7 @@ pub struct OutgoingSection {
 }
 
 impl OutgoingSection {
-    fn names(&self) -> [&str; 2] {
+    pub(super) fn names(&self) -> [&str; 2] {
         [self.stream.namespace.as_str(), self.stream.name.as_str()]
     }
 
@@ -270,7 +280,7 @@ pub fn run_frame(
 impl EntryAnswer {
     #[inline]
     pub(super) fn read<S: FieldSource>(from: &mut S) -> Result<Self, S::Error> {
-        let id = read_id(from)?;
+        let id = read_id(from, "id")?;
         let is_known = |code| (code <= REDIRECTED).then_some(code);
         let unknown = |_| BodyError::BadValue { field: "outcome" };
         let outcome = match from.code("outcome", is_known, unknown)? {

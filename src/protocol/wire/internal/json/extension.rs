@@ -131,7 +131,8 @@ fn to_json(kind: ExtensionKind, message: &Extension) -> Value {
             }))),
         }),
         Extension::Run(m) => run::to_json(m),
-        Extension::RunProbe(_) => json!({"sections": null}),
+        Extension::SharedRun(m) => run::shared_to_json(m),
+        Extension::RunProbe(_) | Extension::SharedRunProbe(_) => json!({"sections": null}),
         Extension::RunAnswer(m) => run::answer_to_json(m),
         Extension::MultiPublishProbe(_) => json!({"publishes": []}),
         Extension::MultiPublish(m) => json!({
@@ -410,6 +411,13 @@ impl ExtensionSource for Object<'_> {
             return Ok(Extension::RunProbe(correlation));
         }
         run::from_json(correlation, self).map(Extension::Run)
+    }
+
+    fn shared_run(&mut self, correlation: CorrelationId) -> Result<Extension, LineError> {
+        if !self.is_present("sections_present", "sections")? {
+            return Ok(Extension::SharedRunProbe(correlation));
+        }
+        run::shared_from_json(correlation, self).map(Extension::SharedRun)
     }
 
     fn run_answer(&mut self, correlation: CorrelationId) -> Result<RunAnswer, LineError> {

@@ -4,9 +4,11 @@ use serde_json::{json, Value};
 
 use super::{payloads_to_json, wrong, LineError, Object};
 use crate::ids::CorrelationId;
+use crate::wire::internal::run::{invalid_entry_field, read_id};
 use crate::wire::internal::source::FieldSource;
 use crate::wire::internal::{
-    Credential, EntryAnswer, EntryOutcome, Run, RunAnswer, RunEntry, RunSection, MAX_RUN_ENTRIES,
+    Credential, EntryAnswer, EntryOutcome, Run, RunAnswer, RunEntry, RunSection, RunSender,
+    SharedRun, MAX_RUN_ENTRIES,
 };
 
 pub(super) fn to_json(run: &Run) -> Value {
@@ -14,6 +16,22 @@ pub(super) fn to_json(run: &Run) -> Value {
         "tenant_id": run.tenant.as_str(),
         "handle": run.handle,
         "credential": run.credential.as_ref().map(Credential::as_str),
+        "sections": Value::from_iter(run.sections.iter().map(section_to_json)),
+    })
+}
+
+pub(super) fn shared_to_json(run: &SharedRun) -> Value {
+    let sender_to_json = |sender: &RunSender| {
+        json!({
+            "first_id": sender.first_id,
+            "handle": sender.handle,
+            "credential": sender.credential.as_ref().map(Credential::as_str),
+        })
+    };
+    json!({
+        "tenant_id": run.tenant.as_str(),
+        "many_writers": run.has_many_writers,
+        "senders": Value::from_iter(run.senders.iter().map(sender_to_json)),
         "sections": Value::from_iter(run.sections.iter().map(section_to_json)),
     })
 }
@@ -62,25 +80,60 @@ pub(super) fn from_json(
     correlation: CorrelationId,
     object: &mut Object<'_>,
 ) -> Result<Run, LineError> {
+    Ok(Run {
+        correlation,
+        sections: sections_from_json(object)?,
+        tenant: object.text("tenant_id")?,
+        handle: object.u32("handle")?,
+        credential: credential_from_json(object)?,
+    })
+}
+
+pub(super) fn shared_from_json(
+    correlation: CorrelationId,
+    object: &mut Object<'_>,
+) -> Result<SharedRun, LineError> {
+    let senders = object.list("senders", 1..=MAX_RUN_ENTRIES)?;
+    let senders = senders.iter().map(sender_from_json);
+    let run = SharedRun {
+        correlation,
+        senders: senders.collect::<Result<_, _>>()?,
+        sections: sections_from_json(object)?,
+        tenant: object.text("tenant_id")?,
+        has_many_writers: object.flag("many_writers")?,
+    };
+    match run.invalid_field() {
+        Some(_) => Err(wrong("senders", "senders whose first ids rise from 0")),
+        None => Ok(run),
+    }
+}
+
+fn sender_from_json(sender: &Value) -> Result<RunSender, LineError> {
+    let mut sender = Object::of(sender, "senders")?;
+    Ok(RunSender {
+        first_id: read_id(&mut sender, "first_id")?,
+        handle: sender.u32("handle")?,
+        credential: credential_from_json(&mut sender)?,
+    })
+}
+
+fn credential_from_json(object: &mut Object<'_>) -> Result<Option<Credential>, LineError> {
+    let read = |object: &mut Object<'_>, field| Ok(Credential::new(object.str(field)?)?);
+    object.optional("credential_present", "credential", read)
+}
+
+fn sections_from_json(object: &mut Object<'_>) -> Result<Vec<RunSection>, LineError> {
     let sections = object.list("sections", 0..=MAX_RUN_ENTRIES)?;
-    let sections = sections
+    let sections: Vec<_> = sections
         .iter()
         .map(section_from_json)
         .collect::<Result<_, _>>()?;
-    let read_credential = |object: &mut Object<'_>, field| Ok(Credential::new(object.str(field)?)?);
-    let run = Run {
-        correlation,
-        tenant: object.text("tenant_id")?,
-        handle: object.u32("handle")?,
-        credential: object.optional("credential_present", "credential", read_credential)?,
-        sections,
-    };
-    match run.invalid_field() {
+    match invalid_entry_field(&sections) {
         Some(_) => Err(wrong(
             "entries",
             "entries with rising ids, each with a payload",
         )),
-        None => Ok(run),
+        None => Ok(sections),
     }
 }
 
