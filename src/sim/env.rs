@@ -214,6 +214,8 @@ pub struct Env {
     pub(super) other_settings: Option<Choices>,
     /// `None` if the clients count as few, so that no write waits for another.
     pub(super) shared_commits: Option<Choices>,
+    /// Whether another client publishes to every other shard.
+    pub(super) has_second_publisher: bool,
     pub plan: Plan,
     pub faults: BTreeMap<Fault, u64>,
     /// The current incarnation of each broker; `None` while it is down.

@@ -29,6 +29,7 @@ pub(crate) enum Feature {
     BurstAfterFaults,
     OtherSettings,
     SharedCommits,
+    SecondPublisher,
 }
 
 impl Feature {
@@ -36,7 +37,9 @@ impl Feature {
     fn per_mille(self) -> u64 {
         match self {
             Self::SharedBatches => 750,
-            Self::Incidents | Self::ExtremeLinger | Self::SharedCommits => 400,
+            Self::Incidents | Self::ExtremeLinger | Self::SharedCommits | Self::SecondPublisher => {
+                400
+            }
             Self::UnequalCores | Self::SlowRepairs | Self::OtherSettings => 300,
             Self::DamagedStretches | Self::UnequalLinks | Self::WideReads => 250,
             Self::ChangesOfCores

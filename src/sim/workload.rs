@@ -36,6 +36,8 @@ pub(super) enum Subject {
     Allowed,
     /// Allowed, until the run revokes its tokens.
     Revocable,
+    /// Another allowed publisher, so that runs have several credentials.
+    Second,
 }
 
 /// A valid token of the first tenant, for the simulated namespace or for another one.
@@ -46,8 +48,13 @@ pub(super) fn token(is_allowed: bool) -> &'static str {
 
 /// A token of the tenant with this index in `TENANTS`.
 pub(super) fn token_of(tenant: usize, subject: Subject) -> &'static str {
-    static TOKENS: LazyLock<[[String; 3]; TENANTS.len()]> = LazyLock::new(|| {
-        let subjects = [("sim", "other"), ("sim", "ns"), (REVOCABLE, "ns")];
+    static TOKENS: LazyLock<[[String; 4]; TENANTS.len()]> = LazyLock::new(|| {
+        let subjects = [
+            ("sim", "other"),
+            ("sim", "ns"),
+            (REVOCABLE, "ns"),
+            ("two", "ns"),
+        ];
         TENANTS.map(|tenant| subjects.map(|(sub, namespace)| mint_for(tenant, sub, namespace)))
     });
     &TOKENS[tenant][subject as usize]

@@ -337,8 +337,7 @@ fn read_core(reader: &ValueReader, node_id: NodeId) -> CoreSettings {
 /// An operator who gives `commit-max-delay-us` has said how long records may wait.
 fn read_commit_interval_us(reader: &ValueReader) -> u32 {
     let interval_us = reader.small("commit-interval-us");
-    let delay = reader.find("commit-max-delay-us");
-    if delay.is_some_and(|found| found.origin != Origin::Default) {
+    if reader.find("commit-max-delay-us").is_some() {
         0
     } else {
         interval_us
@@ -468,5 +467,25 @@ mod tests {
             Setting::all().count(),
             "a name is declared twice"
         );
+    }
+
+    #[test]
+    fn a_commit_delay_that_is_given_replaces_the_commit_interval() {
+        let interval_us = |settings: &[(&'static str, &str)]| {
+            let mut args = ServeArgs::default();
+            for (name, value) in settings {
+                assert!(args.set(name, *value));
+            }
+            let values = gather(&args, &[], &mut Vec::new());
+            read_commit_interval_us(&ValueReader::new(&values))
+        };
+        let node = NodeId::new("a").expect("a valid id");
+        assert_eq!(
+            interval_us(&[]),
+            CoreSettings::new(node, 1).commit_interval_us
+        );
+        assert_eq!(interval_us(&[("commit-interval-us", "1ms")]), 1000);
+        assert_eq!(interval_us(&[("commit-max-delay-us", "0")]), 0);
+        assert_eq!(interval_us(&[("commit-max-delay-us", "200")]), 0);
     }
 }

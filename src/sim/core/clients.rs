@@ -1,8 +1,8 @@
 //! The clients of one core: encodes their requests as frames of the client protocol, and decodes
 //! the answers.
 //!
-//! Each tenant has a connection. Its publishes share one QUIC stream, so the broker must keep their order. Every other request has a stream to itself,
-//! because an error answer carries no request id. Each subscriber has its own connection.
+//! Each tenant has a connection. Its publishes to a shard share one QUIC stream, so the broker must keep their order. Every
+//! other request has a stream to itself, because an error answer carries no request id. Each subscriber has its own connection.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
@@ -140,6 +140,9 @@ impl Core {
         }
         let open = match (who, is_publish) {
             (Subject::Stranger, _) => None,
+            (Subject::Second, _) => self.clients.subjects[&conn]
+                .iter()
+                .position(|known| *known == who),
             (_, true) => Some(PUBLISH_STREAM),
             (_, false) => self.clients.idle.entry((conn, who)).or_default().pop(),
         };
@@ -151,6 +154,11 @@ impl Core {
             stream
         });
         (conn, stream)
+    }
+
+    /// Opens a QUIC stream that stays unused, so that the next one has another number.
+    pub(crate) fn skip_stream(&mut self, shard: usize) {
+        self.stream_for(shard, false, Subject::Allowed);
     }
 
     fn publish_frame(&self, shard: usize, request_id: u64, payloads: Payloads) -> Bytes {
@@ -210,8 +218,10 @@ impl Core {
     pub(crate) fn send_request(&mut self, env: &mut Env, request: Arc<Request>) {
         env.judge.on_start(&request, self.at, env.now_us);
         let is_publish = matches!(request.work, Work::Publish(_));
+        let is_second = is_publish && env.has_second_publisher && request.shard % 2 == 1;
         let who = match (request.has_good_credential, request.is_revocable()) {
             (false, _) => Subject::Stranger,
+            (true, false) if is_second => Subject::Second,
             (true, false) => Subject::Allowed,
             (true, true) => Subject::Revocable,
         };

@@ -103,21 +103,25 @@ impl Clients {
 
     /// Sends the records of one round.
     pub(super) fn publish(&mut self, cluster: &mut Cluster) {
-        let stream = shard_id(ShardKind::Stream, 0);
-        for end in &self.publishers {
+        for publisher in 0..self.publishers.len() {
             for _ in 0..self.scene.in_flight {
-                self.counts.published += 1;
-                let id = self.counts.published;
-                let record = unmarked_record(id, RECORD_BYTES);
-                let payloads = Payloads::from_slices([record]).expect("one record fits");
-                let batch = PublishBatch {
-                    key: Some(Bytes::copy_from_slice(&self.keys.number().to_be_bytes())),
-                    ..publish_batch(&stream, id, payloads)
-                };
-                let frame = batch.encode().expect("one record fits");
-                cluster.send(*end, bi_stream(0), &frame);
+                self.publish_one(cluster, publisher);
             }
         }
+    }
+
+    /// Sends a record on the connection with this index.
+    pub(super) fn publish_one(&mut self, cluster: &mut Cluster, publisher: usize) {
+        self.counts.published += 1;
+        let id = self.counts.published;
+        let record = unmarked_record(id, RECORD_BYTES);
+        let payloads = Payloads::from_slices([record]).expect("one record fits");
+        let batch = PublishBatch {
+            key: Some(Bytes::copy_from_slice(&self.keys.number().to_be_bytes())),
+            ..publish_batch(&shard_id(ShardKind::Stream, 0), id, payloads)
+        };
+        let frame = batch.encode().expect("one record fits");
+        cluster.send(self.publishers[publisher], bi_stream(0), &frame);
     }
 
     pub(super) fn read(&mut self, cluster: &mut Cluster) {

@@ -57,7 +57,9 @@ struct Core {
 
 impl Core {
     fn is_due(&self) -> bool {
+        let paced_until_us = self.device.borrow().paced_until_us;
         self.is_busy
+            || paced_until_us.is_some_and(|due_us| due_us <= self.host.clock.get())
             || self.host.io.borrow().has_input()
             || self.device.borrow().has_completions()
             || self.event_loop.next_deadline() <= self.host.now()
@@ -74,7 +76,11 @@ impl Broker {
     fn start(node: usize, scene: &Scene, catalog: &Arc<Catalog>, clock: &Clock) -> Self {
         let cores = scene.cores;
         let id = catalog.nodes()[node].node_id.clone();
-        let settings = Arc::new(CoreSettings::new(id.clone(), cores as u16));
+        let mut settings = CoreSettings::new(id.clone(), cores as u16);
+        if !scene.shares_commits {
+            settings.commit_interval_us = 0;
+        }
+        let settings = Arc::new(settings);
         let metrics = Vec::from_iter((0..cores).map(|_| Arc::default()));
         let info = NodeInfo {
             cores,
@@ -208,6 +214,13 @@ impl Cluster {
         for _ in 0..time.as_micros() as u64 / STEP_US {
             self.step(Input::Both, turn);
         }
+    }
+
+    /// Adds up a number of all cores.
+    #[cfg(test)]
+    pub(super) fn sum(&self, of_core: impl Fn(&EventLoop<ProfileHost>) -> u64) -> u64 {
+        let cores = self.brokers.iter().flat_map(|broker| &broker.cores);
+        cores.map(|core| of_core(&core.event_loop)).sum()
     }
 
     pub(super) fn is_quiet(&self) -> bool {

@@ -23,6 +23,8 @@ pub(super) struct Device {
     in_flight: Vec<Action>,
     /// Writes that have ended since the core's last turn.
     synced: Vec<Action>,
+    /// When the commit interval releases the group that it holds back.
+    pub paced_until_us: Option<u64>,
 }
 
 impl Device {
@@ -35,7 +37,7 @@ impl Device {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.in_flight.is_empty()
+        self.in_flight.is_empty() && self.paced_until_us.is_none()
     }
 }
 
@@ -162,7 +164,9 @@ impl Storage for ProfileDisk {
             machine.on_segment_ready(ReadySegment { seq });
         }
         let actions = std::iter::from_fn(|| machine.poll_action(self.clock.get()));
-        self.device.borrow_mut().in_flight.extend(actions);
+        let mut device = self.device.borrow_mut();
+        device.in_flight.extend(actions);
+        device.paced_until_us = machine.paced_until_us().filter(|_| machine.has_free_slot());
     }
 
     fn poll_completions(&self, out: &mut Vec<Completion>) {

@@ -8,6 +8,8 @@
 
 mod clients;
 mod cluster;
+#[cfg(test)]
+mod counts;
 mod disk;
 mod host;
 mod members;
@@ -42,6 +44,8 @@ struct Scene {
     warm_up_rounds: usize,
     rounds: usize,
     has_subscribers: bool,
+    /// Whether `commit-interval-us` has its default, or is 0.
+    shares_commits: bool,
     /// For the scene of a consumer group: how many records of each shard it is behind.
     group_backlog: Option<usize>,
 }
@@ -56,6 +60,7 @@ const FILE: Scene = Scene {
     warm_up_rounds: 3,
     rounds: 8,
     has_subscribers: false,
+    shares_commits: true,
     group_backlog: None,
 };
 

@@ -1,21 +1,29 @@
 //! Runs of publishes. Broker 0 leads six streams on three cores, and a client of the one core of broker 3 writes to all of
 //! them in each read.
 
+use std::collections::BTreeSet;
+
 use felix_uring_protocol::catalog::etcd::values::Intent;
 use felix_uring_protocol::ids::ShardKind;
+use felix_uring_protocol::machines::stream::Label;
 use felix_uring_protocol::wire::internal::Payloads;
 
 use super::script::{RunTamper, Setup};
 use crate::catalog::{node_index, Acknowledge, TENANTS};
 use crate::core::{CoreInput, HEALED_QUEUE_CAPACITY, NARROW_IN_FLIGHT};
+use crate::disk::{LogKey, SimLog};
 use crate::network::RunsRead;
 use crate::tenancy::Tenancy;
-use crate::workload::{mint_with, unmarked_record, Subject};
+use crate::workload::{mint_with, token, unmarked_record, Subject};
 use crate::world::World;
 
 scenarios! {
     a_read_travels_as_one_run: Streams::quorum(),
     a_read_travels_as_one_run_to_each_own_core: Streams::quorum(),
+    two_clients_share_a_run: Streams::quorum(),
+    an_owner_of_an_older_release_gets_a_run_for_each_client: Streams::quorum(),
+    a_refused_token_touches_no_other_entry_of_a_run: Streams::quorum(),
+    entries_are_tried_again_with_their_own_credentials: Streams::quorum(),
     an_owner_without_runs_gets_lone_publishes: Streams::quorum(),
     runs_meet_a_redirect: Streams::quorum(),
     runs_meet_a_refusal_and_keep_their_order: Streams::quorum(),
@@ -226,6 +234,63 @@ fn a_read_travels_as_one_run_to_each_own_core(world: &mut World) {
         Ends::stored(READ),
         "I40: an entry has not reached its core"
     );
+}
+
+/// The QUIC streams of the two publishers get the numbers 0 and 2, and so prefer the same stream of a link.
+fn add_second_publisher(world: &mut World) {
+    world.env.has_second_publisher = true;
+    world.until(|world| (0..STREAMS).all(|shard| world.leads_openly(shard)));
+    world.nodes[INGRESS][0].skip_stream(0);
+}
+
+fn two_clients_share_a_run(world: &mut World) {
+    add_second_publisher(world);
+    a_read_travels_as_one_run(world);
+    assert_eq!(world.counted("runs_of_several_clients"), 1);
+}
+
+fn an_owner_of_an_older_release_gets_a_run_for_each_client(world: &mut World) {
+    add_second_publisher(world);
+    world.env.network.runs_read[OWNER] = RunsRead::OfOneCredential;
+    warm_up(world);
+    assert_eq!(read_for(world, 100), Ends::stored(READ));
+    assert_eq!(world.counted("publish_runs"), 2);
+}
+
+fn a_refused_token_touches_no_other_entry_of_a_run(world: &mut World) {
+    add_second_publisher(world);
+    warm_up(world);
+    world.env.wiretap.runs = Some(RunTamper::ReplaceToken(token(false).into()));
+    let expected = Ends {
+        refused: READ as u64 / 2,
+        ..Ends::stored(READ / 2)
+    };
+    assert_eq!(
+        read_for(world, 100),
+        expected,
+        "I37: an entry is judged by another's token"
+    );
+    assert_eq!(world.counted("runs_of_several_clients"), 1);
+}
+
+/// A record's label names the subject of the token that its leader has checked.
+fn entries_are_tried_again_with_their_own_credentials(world: &mut World) {
+    add_second_publisher(world);
+    runs_meet_a_refusal_and_keep_their_order(world);
+    for shard in 0..STREAMS {
+        let core = &world.nodes[OWNER][world.env.core_of(OWNER, shard)];
+        let log = SimLog::Stream;
+        let stamps = core.journal.stamps(LogKey { shard, log });
+        let names = stamps
+            .values()
+            .map(|stamp| Label::of(stamp).publisher_name());
+        let expected = ["sim", "two"][shard % 2].to_owned();
+        assert_eq!(
+            BTreeSet::from_iter(names),
+            BTreeSet::from([Some(expected)]),
+            "I37: a record is stored in another's name"
+        );
+    }
 }
 
 fn an_owner_without_runs_gets_lone_publishes(world: &mut World) {

@@ -106,8 +106,12 @@ fn hold_writes(world: &mut World) -> (Traffic<'_>, [usize; 3]) {
     begin(world);
     world.hang(0, STREAM);
     let mut traffic = Traffic::new(world);
-    let publishers = [(); 3].map(|()| traffic.add_paced(0, STREAM, Ask::Publish, 60_000_000));
-    traffic.run(100);
+    // One after the other, or they would share an append.
+    let publishers = [(); 3].map(|()| {
+        let publisher = traffic.add_paced(0, STREAM, Ask::Publish, 60_000_000);
+        traffic.run(33);
+        publisher
+    });
     assert!(traffic.world.counted("deferred_writes") >= 2);
     (traffic, publishers)
 }

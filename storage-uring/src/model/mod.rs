@@ -15,6 +15,7 @@ mod indexes;
 mod labels;
 mod log_state;
 mod lost_ends;
+mod pacing;
 mod power_cut;
 mod reclaim;
 mod regrouping;

@@ -1,4 +1,4 @@
-//! Runs (kind 0x4615), in which the small publishes of one read travel to their owner together.
+//! Runs (kinds 0x4615 and 0x4617), in which the small publishes of one turn travel to their owner together.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +8,16 @@ use felix_uring::wire::client::PublishOutcome;
 use felix_uring::wire::internal::{
     AckMode, Credential, ErrorCode, ForwardPublish, Message, Payloads, ShardRef, Text,
 };
-use felix_uring_protocol::wire::internal::{EntryOutcome, Extension, Run, RunEntry, RunSection};
+use felix_uring_protocol::wire::internal::{
+    EntryOutcome, Extension, Run, RunEntry, RunSection, SharedRun,
+};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
+use serde_json::json;
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
-use crate::support::client::{publish_frame, Client};
+use crate::support::client::{blob, call, publish_frame, Client};
 use crate::support::dialler::{frame, PeerClient, PeerStream};
 
 /// A further stream that the first broker leads.
@@ -78,6 +81,10 @@ async fn send_run(stream: &mut PeerStream, run: &Run) {
 /// The outcome of each entry by its id.
 async fn outcomes_of_run(stream: &mut PeerStream, run: &Run) -> BTreeMap<u8, EntryOutcome> {
     send_run(stream, run).await;
+    read_outcomes(stream).await
+}
+
+async fn read_outcomes(stream: &mut PeerStream) -> BTreeMap<u8, EntryOutcome> {
     let mut outcomes = BTreeMap::new();
     loop {
         let Extension::RunAnswer(answer) = stream.extension().await else {
@@ -226,6 +233,74 @@ async fn a_run_that_cannot_be_read_closes_its_connection_and_stores_nothing() {
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&brokers.token()).await;
     assert_eq!(stream.must_publish(FIRST, "next").await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_entries_of_a_shared_run_share_an_append_and_keep_their_own_tokens() {
+    let brokers = brokers();
+    let token_of = |name: &str| {
+        brokers.token_of(|claims| {
+            claims.sub = name.into();
+            match name {
+                "expired" => claims.exp = 1,
+                "reader" => claims.perms = vec![format!("stream.subscribe:stream:{TENANT}/*")],
+                _ => {}
+            }
+        })
+    };
+    let names = ["ann", "ann", "expired", "bob", "reader", "ann", "cy"];
+    let entry = |(id, name): (u8, &str)| RunEntry {
+        id,
+        shard: 0,
+        generation: Generation(1),
+        payloads: Payloads::from_slices([name, name]).unwrap(),
+    };
+    let mut run = SharedRun::from(random_run(
+        &mut StdRng::seed_from_u64(3),
+        &[brokers.token()],
+    ));
+    run.sections = vec![RunSection {
+        namespace: Text::shortened(NAMESPACE),
+        stream: Text::shortened(FIRST),
+        entries: (0..).zip(names).map(entry).collect(),
+    }];
+    run.senders = vec![run.senders[0].clone(); names.len()];
+    for (id, sender) in (0..).zip(&mut run.senders) {
+        sender.first_id = id;
+        sender.handle = id.into();
+        sender.credential = Credential::new(&token_of(names[usize::from(id)])).ok();
+    }
+    let peer = PeerClient::connect(&brokers, 1, 0).await;
+    let mut stream = peer.greeted("node-2").await;
+    stream
+        .send(Extension::SharedRun(run).parts().unwrap().concat())
+        .await;
+
+    let offset_of = |outcome| match outcome {
+        EntryOutcome::Stored { first_offset } => Some(first_offset.0),
+        EntryOutcome::Refused { .. } | EntryOutcome::Redirected { .. } => None,
+    };
+    let offsets = Vec::from_iter(
+        read_outcomes(&mut stream)
+            .await
+            .into_values()
+            .map(offset_of),
+    );
+    assert_eq!(
+        offsets,
+        [Some(0), Some(2), None, Some(4), None, Some(6), Some(8)]
+    );
+    assert_eq!(brokers.metric(0, "felix_appends_shared_total"), 4.0);
+    let client = Client::connect(&brokers, 0).await;
+    let mut stream = client.stream(&brokers.token()).await;
+    let read = json!({"type": "stream_read", "shard": 0, "from": 0, "end": 10});
+    let read = call(&mut stream, FIRST, read).await;
+    let stored = ["ann", "ann", "bob", "ann", "cy"];
+    for offset in 0..10 {
+        let record = &read["records"][offset];
+        assert_eq!(record["publisher"], stored[offset / 2], "{read}");
+        assert_eq!(record["payload"], blob(stored[offset / 2]));
+    }
 }
 
 /// Large publishes travel alone, on other streams of the link than small ones.

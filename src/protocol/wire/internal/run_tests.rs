@@ -2,7 +2,9 @@ use bytes::Bytes;
 
 use super::*;
 use crate::ids::{Namespace, ShardKind, StreamName, TenantId};
-use crate::wire::internal::{hex, json, CredentialTable, Extension};
+use crate::wire::internal::{
+    hex, json, CredentialTable, Extension, RunSender, SharedRun, SharedRunHead,
+};
 
 const ID: CorrelationId = CorrelationId(9);
 
@@ -28,6 +30,20 @@ fn run_of(sections: impl IntoIterator<Item = Vec<RunEntry>>) -> Run {
         credential: Credential::new("k").ok(),
         sections: sections.into_iter().map(section).collect(),
     }
+}
+
+/// A run of two entries with senders that have these first ids. Only the first brings its credential.
+fn shared_run_of(first_ids: &[u8]) -> SharedRun {
+    let mut run = SharedRun::from(run_of([vec![entry(0, &["a"]), entry(2, &["b"])]]));
+    let credential = run.senders[0].credential.clone();
+    let sender = |(index, first_id): (usize, &u8)| RunSender {
+        first_id: *first_id,
+        handle: 300 * index as u32,
+        credential: credential.clone().filter(|_| index == 0),
+    };
+    run.senders = first_ids.iter().enumerate().map(sender).collect();
+    run.has_many_writers = true;
+    run
 }
 
 fn answer() -> RunAnswer {
@@ -72,6 +88,13 @@ fn a_run_and_its_answer_have_the_documented_layout() {
         body(Extension::Run(run_of([vec![entry(2, &["a"])]]))),
         run.replace(' ', "")
     );
+    let shared = "0000000000000009 00000001 74 01 00000002 00 00 01 00000001 6b 02 ac02 00 \
+                  00000001 6e 00000001 73 00000002 \
+                  00 ac02 07 00000001 00000001 61 02 ac02 07 00000001 00000001 62";
+    assert_eq!(
+        body(Extension::SharedRun(shared_run_of(&[0, 2]))),
+        shared.replace(' ', "")
+    );
     let overload = ErrorCode::Overload.code();
     let expected = format!(
         "0000000000000009 01 00 00 0000000000000005 01 01 {overload:04x} 00000001 78 \
@@ -92,6 +115,11 @@ fn runs_and_answers_round_trip_as_frames_and_as_json() {
     for (kind, message) in [
         (ExtensionKind::Run, Extension::RunProbe(ID)),
         (ExtensionKind::Run, Extension::Run(run)),
+        (ExtensionKind::SharedRun, Extension::SharedRunProbe(ID)),
+        (
+            ExtensionKind::SharedRun,
+            Extension::SharedRun(shared_run_of(&[0, 2])),
+        ),
         (ExtensionKind::RunAnswer, Extension::RunAnswer(answer())),
     ] {
         let frame = frame_of(&message);
@@ -116,6 +144,42 @@ fn a_run_whose_entries_could_not_be_told_apart_or_answered_does_not_decode() {
         let frame = frame_of(&Extension::Run(run_of(sections)));
         let decoded = decode(ExtensionKind::Run, &frame);
         assert_eq!(decoded, Err(BodyError::BadValue { field }));
+    }
+}
+
+#[test]
+fn a_shared_run_that_leaves_the_sender_of_an_entry_in_doubt_does_not_decode() {
+    for (first_ids, field) in [
+        (&[][..], "count"),
+        (&[1], "first_id"),
+        (&[0, 0], "first_id"),
+        (&[0, 2, 1], "first_id"),
+    ] {
+        let frame = frame_of(&Extension::SharedRun(shared_run_of(first_ids)));
+        let decoded = decode(ExtensionKind::SharedRun, &frame);
+        assert_eq!(decoded, Err(BodyError::BadValue { field }));
+    }
+}
+
+/// The table fills up and starts over within a frame.
+#[test]
+fn the_receiver_of_shared_runs_finds_each_credential_of_more_than_its_table_holds() {
+    let token = |number: usize| Credential::new(&format!("token {}", number % 1100)).unwrap();
+    let mut sender = CredentialHandles::default();
+    let mut receiver = CredentialTable::default();
+    for first in (0..3000).step_by(150) {
+        let credentials = Vec::from_iter((first..first + 200).map(token));
+        let senders = credentials.iter().enumerate();
+        let senders = senders.map(|(id, credential)| (id as u8, credential));
+        let frame = SharedRunHead::new(ID, "t", false).frame(&mut sender, senders, &[]);
+        let Ok(Extension::SharedRun(run)) = decode(ExtensionKind::SharedRun, &frame.unwrap())
+        else {
+            panic!("the frame is no shared run");
+        };
+        let look_up =
+            |sender: RunSender| receiver.look_up(sender.handle, sender.credential).cloned();
+        let found: Result<Vec<_>, _> = run.senders.into_iter().map(look_up).collect();
+        assert_eq!(found, Ok(credentials));
     }
 }
 
