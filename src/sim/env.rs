@@ -216,6 +216,8 @@ pub struct Env {
     pub(super) shared_commits: Option<Choices>,
     /// Whether another client publishes to every other shard.
     pub(super) has_second_publisher: bool,
+    /// Whether housekeeping visits one shard in a turn.
+    pub(super) has_small_slices: bool,
     pub plan: Plan,
     pub faults: BTreeMap<Fault, u64>,
     /// The current incarnation of each broker; `None` while it is down.

@@ -30,6 +30,7 @@ pub(crate) enum Feature {
     OtherSettings,
     SharedCommits,
     SecondPublisher,
+    SmallSlices,
 }
 
 impl Feature {
@@ -40,7 +41,7 @@ impl Feature {
             Self::Incidents | Self::ExtremeLinger | Self::SharedCommits | Self::SecondPublisher => {
                 400
             }
-            Self::UnequalCores | Self::SlowRepairs | Self::OtherSettings => 300,
+            Self::UnequalCores | Self::SlowRepairs | Self::OtherSettings | Self::SmallSlices => 300,
             Self::DamagedStretches | Self::UnequalLinks | Self::WideReads => 250,
             Self::ChangesOfCores
             | Self::AcceptedLosses

@@ -137,6 +137,8 @@ pub enum Decision<'a> {
 pub struct Limits {
     /// How often slow deadlines are checked.
     pub housekeeping_period: Duration,
+    /// The most shards that housekeeping visits in one turn. Requests wait meanwhile, a few microseconds for each shard.
+    pub slice_shards: usize,
     /// How long a follower's answer lets its leader serve alone. A new leader waits a third longer.
     pub lease: Duration,
     pub subscriptions: SubscriptionLimits,
@@ -182,6 +184,7 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             housekeeping_period: Duration::from_secs(1),
+            slice_shards: 128,
             lease: Duration::from_millis(1500),
             subscriptions: SubscriptionLimits::default(),
             cache_value_bytes: felix_uring_protocol::limits::CACHE_VALUE_BYTES_PER_CORE,

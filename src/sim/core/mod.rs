@@ -283,6 +283,9 @@ impl Core {
         if env.tenancy.has_wide_limits {
             limits.bulk_piece_bytes = 1 << 20;
         }
+        if env.has_small_slices {
+            limits.slice_shards = 1;
+        }
         if let Some(choices) = &mut env.shared_commits {
             settings::draw_shared_commits(&mut settings, &mut limits, choices);
         }

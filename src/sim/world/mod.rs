@@ -139,6 +139,7 @@ impl World {
         }
         world.env.shared_commits = Feature::SharedCommits.choices(seed);
         world.env.has_second_publisher = Feature::SecondPublisher.is_on(seed);
+        world.env.has_small_slices = Feature::SmallSlices.is_on(seed);
         if let Some(mut choices) = Feature::ExtremeLinger.choices(seed) {
             world.env.replica_linger = *choices.pick(&[Duration::ZERO, MAX_LINGER]);
             world.env.judge.count("runs_with_an_extreme_linger", 1);
@@ -187,6 +188,7 @@ impl World {
             other_settings: None,
             shared_commits: None,
             has_second_publisher: false,
+            has_small_slices: false,
             replica_linger: DEFAULT_LINGER,
             habits: Default::default(),
             tenancy: Tenancy::new(seed),

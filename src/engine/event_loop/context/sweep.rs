@@ -14,8 +14,6 @@ use storage_uring::LogRef;
 use super::Context;
 use crate::event_loop::host::Host;
 
-/// The most shards in a slice. Requests wait while a slice is visited, which takes a few microseconds for each shard.
-const SLICE_SHARDS: usize = 128;
 /// The time between two slices, unless a sweep would then take more than half of its period. It leaves a busy core time
 /// to serve what has queued up, while a longer gap would make the status older.
 const SLICE_GAP: Duration = Duration::from_millis(12);
@@ -58,7 +56,7 @@ impl Sweep {
             .take()
             .map_or(Bound::Unbounded, Bound::Excluded);
         let mut rest = cx.held.in_order.range((after, Bound::Unbounded));
-        let shards = Vec::from_iter(rest.by_ref().take(SLICE_SHARDS).cloned());
+        let shards = Vec::from_iter(rest.by_ref().take(cx.limits.slice_shards).cloned());
         let is_last = rest.next().is_none();
         if is_last {
             self.visited = 0;
@@ -76,7 +74,7 @@ impl Sweep {
     }
 
     fn plan_next_slice(&mut self, cx: &Context<impl Host>) {
-        let slices_of = |shards: usize| shards.div_ceil(SLICE_SHARDS).max(1) as u32;
+        let slices_of = |shards: usize| shards.div_ceil(cx.limits.slice_shards).max(1) as u32;
         let held = cx.held.in_order.len();
         let gap = SLICE_GAP.min(cx.limits.housekeeping_period / 2 / slices_of(held));
         let later_slices = slices_of(held.saturating_sub(self.visited)) - 1;
