@@ -215,8 +215,8 @@ pub mod stream {
     pub use felix_uring_protocol::machines::stream::{
         empty_copy, encode_record, into_events, is_valid_commit, marks_bytes, marks_in, marks_of,
         plain_label, Carry, CarryStep, CarryView, CommitRecord, Floor, HeadTrim, IndexLimits,
-        Label, Labels, Obstacle, PlainRun, Produced, Sequenced, StateAt, StreamIndex, TimeSearch,
-        TrimSearch, COMMIT_VERSION, COPY_MARK, MAX_TRIM_NOTE_BYTES, PLAIN_LABEL_BYTES,
+        Label, Labels, Obstacle, PlainTail as PlainRun, Produced, Sequenced, StateAt, StreamIndex,
+        TimeSearch, TrimSearch, COMMIT_VERSION, COPY_MARK, MAX_TRIM_NOTE_BYTES, PLAIN_LABEL_BYTES,
     };
 }
 

@@ -337,7 +337,8 @@ impl<H: Host> EventLoop<H> {
             Waiter::Peer(request) => self.peers.handle_reply(cx, request, reply),
             Waiter::Forward { token: id } => {
                 self.forwards.handle_reply(cx, &mut self.links, id, reply);
-                self.forwards.run(cx, &mut self.links, &mut self.leader);
+                self.forwards
+                    .serve_links(cx, &mut self.links, &mut self.leader);
             }
             Waiter::GroupRead(key, serial) => self.groups.handle_read(cx, &key, serial, reply),
             Waiter::GroupWrite(key, write) => {
@@ -471,7 +472,7 @@ impl<H: Host> EventLoop<H> {
                     while let Some(request) = leader.poll_frame(cx, &node, may_share) {
                         self.links.replicate(cx, leader, &node, request);
                         // At once: a refusal changes what the leader sends next.
-                        self.forwards.run(cx, &mut self.links, leader);
+                        self.forwards.serve_links(cx, &mut self.links, leader);
                     }
                 }
                 LinkState::Pending => {}

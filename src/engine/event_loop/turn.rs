@@ -129,7 +129,7 @@ impl<H: Host> EventLoop<H> {
     /// Step 4. Each queue runs once, after all input, so that what the turn has added to it leaves together.
     fn run_queues(&mut self) -> bool {
         self.send_runs();
-        self.clients.subscriptions_mut().run(&mut self.cx);
+        self.clients.subscriptions_mut().advance(&mut self.cx);
         self.caches.run_chores(&mut self.leader.with(&mut self.cx));
         self.backups
             .send_blocks(&mut self.leader.with(&mut self.cx));
@@ -149,7 +149,7 @@ impl<H: Host> EventLoop<H> {
         }
         // The links run after everything that queues frames for them.
         self.forwards
-            .run(&mut self.cx, &mut self.links, &mut self.leader);
+            .serve_links(&mut self.cx, &mut self.links, &mut self.leader);
         self.forwards
             .start_ready(&mut self.cx, &mut self.links, &mut self.leader);
         self.logs.append_piece(&mut self.leader.with(&mut self.cx));
@@ -212,7 +212,7 @@ impl<H: Host> EventLoop<H> {
                 .replicate(&mut self.cx, &mut self.leader, &node, frame);
             // At once, so that the link's work counts for the slice.
             self.forwards
-                .run(&mut self.cx, &mut self.links, &mut self.leader);
+                .serve_links(&mut self.cx, &mut self.links, &mut self.leader);
         }
         self.cx.end_slice();
         self.leader.has_catch_up_to_resume()

@@ -335,7 +335,9 @@ fn step(
                 state_value(request_id, *at, Some(Bytes::copy_from_slice(value)))
             }
             // A value that was trimmed meanwhile has been copied or replaced: the client asks again.
-            Read::Trimmed { .. } | Read::Bounds { .. } | Read::Run { .. } => Err(Failure::NotReady),
+            Read::Trimmed { .. } | Read::Bounds { .. } | Read::Events { .. } => {
+                Err(Failure::NotReady)
+            }
         },
         (Query::Read(page), Response::Read(read)) => page.step(request_id, room, read),
         (Query::Time(at_us, search), Response::Read(read)) => {
@@ -412,7 +414,7 @@ impl Page {
                 requested,
                 available: Offset(readable_end),
             }),
-            Read::Bounds { .. } | Read::Run { .. } => None,
+            Read::Bounds { .. } | Read::Events { .. } => None,
         };
         if let Some(refusal) = refusal.and_then(cursor_error) {
             return answer(refusal);

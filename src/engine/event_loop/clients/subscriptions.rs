@@ -30,8 +30,8 @@ use super::events::{EventMemory, Share};
 use super::requests::owner_of;
 use super::stream::send;
 use crate::event_loop::context::{
-    ClientSubscribe, Context, EventFields, EventRun, Failure, Listing, Read, ReadRequest, Request,
-    Slots, Throttled, Waiter, WatchRead, Work,
+    ClientSubscribe, Context, EventChunk, EventFields, Failure, Listing, Read, ReadRequest,
+    Request, Slots, Throttled, Waiter, WatchRead, Work,
 };
 use crate::event_loop::host::{Host, Network};
 use crate::event_loop::internal_fault::internal_fault;
@@ -240,8 +240,8 @@ impl Subscriptions {
             return;
         };
         let (conn, share) = (subscriber.events.0, &mut subscriber.share);
-        if let Ok(Read::Run { run, .. }) = &read {
-            share.needed = run.payload_bytes();
+        if let Ok(Read::Events { chunk, .. }) = &read {
+            share.needed = chunk.payload_bytes();
             if !self.memory.try_reserve(cx, conn, share, share.needed) {
                 subscriber.read = None;
                 subscriber.cursor.cancel_fetch();
@@ -360,7 +360,7 @@ impl Subscriptions {
     }
 
     /// Once a turn: sends what was read and starts the next reads.
-    pub(crate) fn run(&mut self, cx: &mut Context<impl Host>) {
+    pub(crate) fn advance(&mut self, cx: &mut Context<impl Host>) {
         self.recheck_waiting(cx);
         while let Some((token, read)) = self
             .reads
@@ -516,36 +516,39 @@ impl Subscriber {
             .as_mut()
             .map(|it| &mut it.snapshot)
             .filter(|it| it.is_some());
-        if let (Some(snapshot), Ok(Read::Run { run, .. })) = (snapshot, &read) {
-            let sent = run.next_offset() as usize;
+        if let (Some(snapshot), Ok(Read::Events { chunk, .. })) = (snapshot, &read) {
+            let sent = chunk.next_offset() as usize;
             *snapshot = snapshot
                 .take()
                 .map(|(all, _)| (all, sent))
                 .filter(|(all, _)| sent < all.len());
-            self.cursor.on_sent(run.payload_bytes());
-            return self.deliver(cx, run, 0);
+            self.cursor.on_sent(chunk.payload_bytes());
+            return self.deliver(cx, chunk, 0);
         }
         match read {
             // It resumes with what it has missed, and is then told that it gets the current values instead.
             Ok(Read::Trimmed { .. }) if self.watch.is_some() => self.cursor.end(EndReason::Lagged),
-            Ok(Read::Run { run, readable_end }) => {
-                let run = match self.cursor.range_end() {
-                    Some(Offset(end)) if end < run.next_offset() => Arc::new(run.below(end)),
-                    _ => run,
+            Ok(Read::Events {
+                chunk,
+                readable_end,
+            }) => {
+                let chunk = match self.cursor.range_end() {
+                    Some(Offset(end)) if end < chunk.next_offset() => Arc::new(chunk.below(end)),
+                    _ => chunk,
                 };
                 self.cursor.on_readable(Offset(readable_end));
                 if let Some(watch) = &mut self.watch {
-                    watch.adapt_step(run.records(), cx.limits.subscriptions);
+                    watch.adapt_step(chunk.records(), cx.limits.subscriptions);
                 }
                 // A read that had waited was not a fetch yet.
                 let _ = self.cursor.poll_step();
-                let range = Offset(run.first_offset())..Offset(run.next_offset());
-                match self.cursor.on_records(range, run.payload_bytes()) {
-                    Delivery::Send { skipped_before } if run.records() == 0 => {
-                        let offsets = run.next_offset() - run.first_offset();
+                let range = Offset(chunk.first_offset())..Offset(chunk.next_offset());
+                match self.cursor.on_records(range, chunk.payload_bytes()) {
+                    Delivery::Send { skipped_before } if chunk.records() == 0 => {
+                        let offsets = chunk.next_offset() - chunk.first_offset();
                         self.cursor.on_no_events(skipped_before + offsets)
                     }
-                    Delivery::Send { skipped_before } => self.deliver(cx, &run, skipped_before),
+                    Delivery::Send { skipped_before } => self.deliver(cx, &chunk, skipped_before),
                     Delivery::Discard => internal_fault(
                         &cx.metrics,
                         "a subscription has read records that it did not ask for",
@@ -565,10 +568,10 @@ impl Subscriber {
         }
     }
 
-    fn deliver(&mut self, cx: &mut Context<impl Host>, run: &EventRun, skipped_before: u64) {
+    fn deliver(&mut self, cx: &mut Context<impl Host>, chunk: &EventChunk, skipped_before: u64) {
         let ((conn, events), offer) = (self.events, self.offer);
-        cx.metrics.delivered_records.add(run.records());
-        cx.metrics.delivered_bytes.add(run.payload_bytes() as u64);
+        cx.metrics.delivered_records.add(chunk.records());
+        cx.metrics.delivered_bytes.add(chunk.payload_bytes() as u64);
         let reads = |flag| self.watch.is_none() && offer.may_send(flag);
         let fields = EventFields {
             offsets: reads(Flags::EVENT_OFFSETS),
@@ -577,8 +580,8 @@ impl Subscriber {
         };
         let tells_gap = skipped_before != 0 && fields.offsets && reads(Flags::EVENT_SKIPPED);
         let frame = match tells_gap {
-            true => run.frame_after_gap(fields, skipped_before),
-            false => run.frame(fields),
+            true => chunk.frame_after_gap(fields, skipped_before),
+            false => chunk.frame(fields),
         };
         let parts = match frame {
             Ok(parts) if parts.is_empty() => return,
@@ -652,7 +655,7 @@ impl Subscriber {
 
 /// Whether the log has more for the subscriber than this read has brought.
 fn is_replay(read: &Result<Read, Failure>) -> bool {
-    matches!(read, Ok(Read::Run { run, readable_end }) if run.next_offset() < *readable_end)
+    matches!(read, Ok(Read::Events { chunk, readable_end }) if chunk.next_offset() < *readable_end)
 }
 
 fn counted_as(reason: &EndReason) -> SubscriberEnd {

@@ -11,7 +11,7 @@ use felix_uring_protocol::machines::outcome::Appended;
 use felix_uring_protocol::machines::replication::{ReplicaLogKey, ReplicateBody};
 use felix_uring_protocol::wire::internal::Payloads;
 
-use super::event_run::EventRun;
+use super::event_chunk::EventChunk;
 
 pub struct LaneAppend {
     pub ticket: u64,
@@ -64,7 +64,7 @@ pub enum EventRead {
         durable_tail: u64,
     },
     Run {
-        run: Arc<EventRun>,
+        run: Arc<EventChunk>,
         readable_end: u64,
     },
     Trimmed {

@@ -24,7 +24,7 @@ use felix_uring_protocol::wire::internal::{
 };
 use storage_uring::ReadBatch;
 
-use super::event_run::EventRun;
+use super::event_chunk::EventChunk;
 use super::failure::Failure;
 use super::former;
 use super::publishers::Publishers;
@@ -302,15 +302,15 @@ impl StreamReply {
     }
 }
 
-/// A read of a cache's watcher, answered with a [`Read::Run`].
+/// A read of a cache's watcher, answered with a [`Read::Events`].
 pub enum WatchRead {
-    /// As soon as one of them passes the filter. The run may have none, and then only moves the watcher on.
+    /// As soon as one of them passes the filter. The chunk may have none, and then only moves the watcher on.
     Changes {
         filter: WatchFilter,
         from: u64,
         max_bytes: usize,
     },
-    /// The current values from this one on. The run's offsets are places in the snapshot.
+    /// The current values from this one on. The chunk's offsets are places in the snapshot.
     Values { snapshot: Arc<[Held]>, at: usize },
 }
 
@@ -346,7 +346,7 @@ pub enum ReadRequest {
     Bounds,
     /// The same for a subscriber that starts at the end, which a deposed leader must not answer.
     Latest,
-    /// A [`Read::Run`], as soon as there is a record.
+    /// A [`Read::Events`], as soon as there is a record.
     Records { from: u64, max_bytes: usize },
     /// The same as a [`Read::Batch`]. `max_records` limits only a read from memory.
     Batch {
@@ -406,8 +406,8 @@ pub enum Read {
         note: Option<Bytes>,
     },
     /// Records shared by the subscribers at the same offset.
-    Run {
-        run: Arc<EventRun>,
+    Events {
+        chunk: Arc<EventChunk>,
         readable_end: u64,
     },
     /// As stored: a commit is not reduced to its event yet.

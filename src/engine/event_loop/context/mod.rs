@@ -6,7 +6,7 @@
 mod agreement;
 mod answers;
 mod disk_reads;
-mod event_run;
+mod event_chunk;
 mod exchange;
 mod failure;
 mod floors;
@@ -44,7 +44,7 @@ use crate::shared::{SharedState, WriteCounts};
 use crate::transport::{ConnId, StreamId};
 
 pub(super) use answers::Room;
-pub(super) use event_run::{EventFields, EventRun, EventRuns};
+pub(super) use event_chunk::{EventChunk, EventChunks, EventFields};
 pub(super) use exchange::Ticket;
 pub(super) use failure::Failure;
 pub(super) use gather::BatchWaiter;

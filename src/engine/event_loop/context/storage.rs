@@ -10,7 +10,7 @@ use felix_uring_protocol::ids::{Generation, Offset, ShardId, ShardKind};
 use felix_uring_protocol::machines::digest::Digester;
 use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use felix_uring_protocol::machines::shares::{Pool, Tenant};
-use felix_uring_protocol::machines::stream::{HeadTrim, Labels, PlainRun};
+use felix_uring_protocol::machines::stream::{HeadTrim, Labels, PlainTail};
 use felix_uring_protocol::wire::internal::FetchAnswer;
 use storage_uring::format::record::RECORD_HEADER_BYTES;
 use storage_uring::{
@@ -157,7 +157,7 @@ pub(super) struct LogIo {
     /// The part of `queued_bytes` that other leaders have sent.
     replicated_bytes: Pool,
     /// By the index of the log.
-    plain_runs: Vec<PlainRun>,
+    plain_tails: Vec<PlainTail>,
     /// The storage's count when the disk watch was last told of it.
     device_writes: u64,
     /// The logs whose trim was queued in this turn.
@@ -210,7 +210,7 @@ impl<H: Host> Context<H> {
         if self.io.shards.remove(&log).is_some() {
             self.io.main_logs.remove(shard);
         }
-        *self.plain_run(log) = PlainRun::default();
+        *self.plain_tail(log) = PlainTail::default();
         self.floors.forget(log);
         if self.held.forget(shard, log) {
             self.state.forget_accepted(shard);
@@ -290,7 +290,7 @@ impl<H: Host> Context<H> {
         let is_own = matches!(writer, Writer::Stream(_));
         let token = self.io.writes.insert((writer, log, tenant, bytes));
         self.write_counts.begin();
-        let mut run = (!labels.is_empty()).then(|| std::mem::take(self.plain_run(log)));
+        let mut plain = (!labels.is_empty()).then(|| std::mem::take(self.plain_tail(log)));
         let append = |labels: &[(usize, &[u8])]| {
             let append = |reserve| {
                 let records = records.clone();
@@ -305,16 +305,16 @@ impl<H: Host> Context<H> {
             }
         };
         // Only the records of streams have labels.
-        let queued = match &mut run {
-            Some(run) => {
+        let queued = match &mut plain {
+            Some(plain) => {
                 let end = (self.storage.tail(log), self.storage.undos());
                 let hint_bytes = self.limits.stream_index.hint_bytes;
-                run.append(end, hint_bytes, records.clone(), labels, append)
+                plain.append(end, hint_bytes, records.clone(), labels, append)
             }
             None => append(labels),
         };
-        if let Some(run) = run {
-            *self.plain_run(log) = run;
+        if let Some(plain) = plain {
+            *self.plain_tail(log) = plain;
             if let Some(trim) = HeadTrim::among(records, labels).filter(|_| queued.is_ok()) {
                 self.note_trim(log, trim, token, is_own);
             }
@@ -322,12 +322,12 @@ impl<H: Host> Context<H> {
         queued.inspect_err(|_| self.cancel_write(token))
     }
 
-    pub(crate) fn plain_run(&mut self, log: LogRef) -> &mut PlainRun {
-        let runs = &mut self.io.plain_runs;
-        if runs.len() <= log.index() {
-            runs.resize(log.index() + 1, PlainRun::default());
+    pub(crate) fn plain_tail(&mut self, log: LogRef) -> &mut PlainTail {
+        let tails = &mut self.io.plain_tails;
+        if tails.len() <= log.index() {
+            tails.resize(log.index() + 1, PlainTail::default());
         }
-        &mut runs[log.index()]
+        &mut tails[log.index()]
     }
 
     /// What records take of their tenant's share of the append queue.

@@ -1,7 +1,7 @@
 //! Requests for shards of other brokers, from start to outcome.
 //!
-//! A forward passes [`admission`] and joins the [`order`] of its client stream and shard. Small publishes then travel in a
-//! [`run`]. Any other forward, and an entry of a run that was not stored, is a [`Pending`] one with a frame of its own. Only
+//! A forward passes [`admission`] and joins the [`order`] of its client stream and shard. Small publishes then travel in
+//! [`runs`]. Any other forward, and an entry of a run that was not stored, is a [`Pending`] one with a frame of its own. Only
 //! after a failed attempt does it get a machine, which picks the next target and decides about retries.
 //!
 //! Invariant INV-4: a forwarded request is answered from the owner's answer and from nothing else.
@@ -12,7 +12,7 @@ mod counts;
 mod end;
 mod order;
 mod pending;
-mod run;
+mod runs;
 mod stop;
 
 use std::collections::VecDeque;
@@ -42,14 +42,14 @@ use pending::Pending;
 
 pub(super) use body::{ForwardBody, ForwardWork, Sender};
 pub(super) use end::{Done, ForwardEnd, ForwardFailure};
-pub(super) use run::{ForwardedBatch, RunRound};
+pub(super) use runs::{ForwardedBatch, RunRound};
 
 pub(super) struct Forwards {
     admission: Admission<Unsent>,
     alarm: Alarm,
     pending: Slots<Pending>,
-    open: run::OpenRuns,
-    runs: Slots<run::SentRun>,
+    open: runs::OpenRuns,
+    runs: Slots<runs::SentRun>,
     orders: ForwardOrders,
     finished: VecDeque<(ForwardWork, ForwardEnd)>,
     /// Rounds of housekeeping until the shards that were opening at the last catalog count as open.
@@ -68,7 +68,7 @@ impl Forwards {
             admission: Admission::new(cx.limits.first_window_bytes),
             alarm: Alarm::default(),
             pending: Slots::default(),
-            open: run::OpenRuns::default(),
+            open: runs::OpenRuns::default(),
             runs: Slots::default(),
             orders: ForwardOrders::default(),
             finished: VecDeque::new(),
@@ -81,7 +81,7 @@ impl Forwards {
 
     /// Forwards whose outcome has not been polled.
     pub(super) fn len(&self) -> usize {
-        let in_runs: usize = self.runs.values().map(run::SentRun::unanswered).sum();
+        let in_runs: usize = self.runs.values().map(runs::SentRun::unanswered).sum();
         let in_runs = in_runs + self.open.entries();
         self.admission.waiting() + in_runs + self.pending.len() + self.finished.len()
     }
@@ -132,7 +132,7 @@ impl Forwards {
         self.attempt(cx, links, id, ForwardKind::Authorized, turn);
         // At once: the next publish of the chain must see which stream this one took.
         if links.has_work() || self.orders.has_changed() {
-            self.run(cx, links, leader);
+            self.serve_links(cx, links, leader);
         }
     }
 
@@ -157,7 +157,7 @@ impl Forwards {
     }
 
     /// Serves the links, and sends or ends the forwards that need not be held any longer.
-    pub(super) fn run<H: Host>(
+    pub(super) fn serve_links<H: Host>(
         &mut self,
         cx: &mut Context<H>,
         links: &mut Links,
@@ -292,7 +292,7 @@ impl Forwards {
         }
         links.write(cx, link, stream, correlation, frame.ok());
         if let (ForwardWork::Publish(payloads, _), ForwardKind::Authorized) = (&body.work, kind) {
-            if payloads.as_wire().len() <= run::MAX_ENTRY_BYTES {
+            if payloads.as_wire().len() <= runs::MAX_ENTRY_BYTES {
                 links.ask_about_runs(cx, link, stream, &body.sender.credential);
             }
         }

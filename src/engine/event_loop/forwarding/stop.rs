@@ -59,6 +59,6 @@ impl Forwards {
             }
         }
         self.restart_waiting(cx, links, leader);
-        self.run(cx, links, leader);
+        self.serve_links(cx, links, leader);
     }
 }

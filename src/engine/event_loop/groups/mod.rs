@@ -1,7 +1,7 @@
 //! Consumer groups on the core that owns their shard; [`machines::group`](felix_uring_protocol::machines::group) decides.
 //!
 //! This file finds a group's machine, or restores it from the shard's cursor and dead-letter logs,
-//! which are caches. [`run`] carries out what the machine wants.
+//! which are caches. [`drive`] carries out what the machine wants.
 //!
 //! Invariant INV-9: a group lives only while this broker leads its shard without interruption; a change of
 //! leader ends it and answers everybody who waits. A new generation under the same leader changes no log,
@@ -10,10 +10,10 @@
 //! Bounds: groups of a core, the records they hold together, and requests that wait for the logs to
 //! be loaded. Past its share of any of them, a tenant's requests are refused, unless [`room`] can drop unused groups.
 
+mod drive;
 mod reads;
 mod report;
 mod room;
-mod run;
 mod wakeups;
 
 use std::collections::BTreeMap;

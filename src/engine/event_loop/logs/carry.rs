@@ -223,7 +223,7 @@ impl Logs {
         let mut must_scan = false;
         loop {
             let log_view = view(cx, log);
-            index.add_backlog(cx.plain_run(log).take_backlog());
+            index.add_backlog(cx.plain_tail(log).take_backlog());
             match carry.poll(index, &log_view, may_append) {
                 // A checkpoint frees nothing, so it must not use the reserve of a full disk.
                 CarryStep::Read(_) | CarryStep::Append(_)

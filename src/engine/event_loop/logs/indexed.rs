@@ -116,7 +116,7 @@ impl Indexed {
 
     /// A commit or a producer's batch was appended at `at`.
     fn keep_from(&mut self, cx: &mut Context<impl Host>, log: LogRef, at: u64) {
-        self.index.add_backlog(cx.plain_run(log).take_backlog());
+        self.index.add_backlog(cx.plain_tail(log).take_backlog());
         if self.carry.on_needed(at) {
             cx.storage.hold_retention(log, at);
         }
@@ -492,7 +492,7 @@ impl Indexes {
         let limits = cx.limits.stream_index;
         self.by_log.entry(log).or_insert_with(|| {
             // The scan counts what this broker has appended as a follower.
-            cx.plain_run(log).take_backlog();
+            cx.plain_tail(log).take_backlog();
             Indexed {
                 index: StreamIndex::new(cx.take_inherited_end(log, generation), limits),
                 carry: Carry::default(),

@@ -21,7 +21,7 @@ use felix_uring_protocol::wire::internal::Payloads;
 use storage_uring::{Completion, LogRef};
 
 use super::context::{
-    Context, EventRuns, Failure, Publishers, ReadRequest, Response, Ticket, Writer,
+    Context, EventChunks, Failure, Publishers, ReadRequest, Response, Ticket, Writer,
 };
 use super::host::Host;
 use super::replication::Leading;
@@ -36,13 +36,13 @@ pub(crate) struct Logs {
     bulk: bulk::BulkQueue<(Ticket, Publishers)>,
     /// Reads that wait for the next record.
     waiting: NameMap<LogRef, NameMap<Ticket, ReadRequest>>,
-    runs: EventRuns<LogRef>,
+    chunks: EventChunks<LogRef>,
     indexes: indexed::Indexes,
     written: carry::Written,
     obstacles: carry::Obstacles,
     held_warning: Throttle,
     watchers: NameMap<LogRef, watch::Watchers>,
-    changes: EventRuns<(LogRef, WatchFilter)>,
+    changes: EventChunks<(LogRef, WatchFilter)>,
 }
 
 impl Logs {
@@ -50,13 +50,13 @@ impl Logs {
         Self {
             bulk: bulk::BulkQueue::new(cx.limits.bulk_piece_bytes),
             waiting: NameMap::default(),
-            runs: EventRuns::default(),
+            chunks: EventChunks::default(),
             indexes: indexed::Indexes::default(),
             written: carry::Written::default(),
             obstacles: carry::Obstacles::default(),
             held_warning: Throttle::default(),
             watchers: NameMap::default(),
-            changes: EventRuns::default(),
+            changes: EventChunks::default(),
         }
     }
 

@@ -12,7 +12,7 @@ use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::Logs;
 use crate::event_loop::context::{
-    clip, Context, EventRun, Failure, Read, ReadRequest, ReadResult, Reader, Reply, Response,
+    clip, Context, EventChunk, Failure, Read, ReadRequest, ReadResult, Reader, Reply, Response,
     Ticket,
 };
 use crate::event_loop::host::{Host, Storage};
@@ -108,15 +108,15 @@ impl Logs {
                 base,
                 note: cx.trim_note(log),
             }
-        } else if let Some(run) = self.runs.find(log, from, max_bytes).filter(|_| is_shared) {
-            Read::Run {
-                run,
+        } else if let Some(chunk) = self.chunks.find(log, from, max_bytes).filter(|_| is_shared) {
+            Read::Events {
+                chunk,
                 readable_end: end,
             }
         } else if let Some(batch) = cx.storage.read_recent_range(log, wanted, max_bytes) {
             let read = records(batch, end, is_shared);
-            if let Read::Run { run, .. } = &read {
-                self.runs.keep(log, max_bytes, run);
+            if let Read::Events { chunk, .. } = &read {
+                self.chunks.keep(log, max_bytes, chunk);
             }
             read
         } else {
@@ -190,7 +190,7 @@ impl Logs {
 
     /// Subscribers share a read only within a turn: later ones may find more.
     pub(crate) fn end_turn(&mut self) {
-        self.runs.forget();
+        self.chunks.forget();
         self.changes.forget();
     }
 }
@@ -212,6 +212,9 @@ fn records(batch: ReadBatch, readable_end: u64, is_shared: bool) -> Read {
     if !is_shared {
         return Read::Batch(clip(batch, readable_end));
     }
-    let run = Arc::new(EventRun::new(batch, readable_end));
-    Read::Run { run, readable_end }
+    let chunk = Arc::new(EventChunk::new(batch, readable_end));
+    Read::Events {
+        chunk,
+        readable_end,
+    }
 }

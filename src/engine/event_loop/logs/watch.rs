@@ -14,7 +14,7 @@ use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::Logs;
 use crate::event_loop::context::{
-    clip, Context, EventRun, Failure, Read, ReadResult, Reader, Reply, Request, Response, Ticket,
+    clip, Context, EventChunk, Failure, Read, ReadResult, Reader, Reply, Request, Response, Ticket,
     WatchRead, Work,
 };
 use crate::event_loop::host::{Host, Storage};
@@ -88,11 +88,11 @@ impl Watchers {
     /// Fails them all. One that has waited long first learns how far it has come, so that it resumes there.
     pub(super) fn end(self, cx: &mut Context<impl Host>, failure: Failure) {
         for (ticket, (_, from)) in self.by_ticket {
-            let passed = EventRun::of_changes(from..self.next, Vec::new());
+            let passed = EventChunk::of_changes(from..self.next, Vec::new());
             cx.reply(
                 ticket,
                 if from < self.next {
-                    run(&Arc::new(passed))
+                    chunk(&Arc::new(passed))
                 } else {
                     Err(failure)
                 },
@@ -101,9 +101,12 @@ impl Watchers {
     }
 }
 
-fn run(run: &Arc<EventRun>) -> Reply {
-    let (run, readable_end) = (Arc::clone(run), run.next_offset());
-    Ok(Response::Read(Read::Run { run, readable_end }))
+fn chunk(chunk: &Arc<EventChunk>) -> Reply {
+    let (chunk, readable_end) = (Arc::clone(chunk), chunk.next_offset());
+    Ok(Response::Read(Read::Events {
+        chunk,
+        readable_end,
+    }))
 }
 
 fn frames(batch: &ReadBatch, indexes: impl Iterator<Item = usize>) -> Vec<Bytes> {
@@ -115,19 +118,19 @@ fn frames(batch: &ReadBatch, indexes: impl Iterator<Item = usize>) -> Vec<Bytes>
         .collect()
 }
 
-fn changes(batch: &ReadBatch, indexes: impl Iterator<Item = usize>) -> Arc<EventRun> {
+fn changes(batch: &ReadBatch, indexes: impl Iterator<Item = usize>) -> Arc<EventChunk> {
     let offsets = batch.first_offset..batch.next_offset;
-    Arc::new(EventRun::of_changes(offsets, frames(batch, indexes)))
+    Arc::new(EventChunk::of_changes(offsets, frames(batch, indexes)))
 }
 
-fn changes_for(filter: &WatchFilter, batch: &ReadBatch) -> Arc<EventRun> {
+fn changes_for(filter: &WatchFilter, batch: &ReadBatch) -> Arc<EventChunk> {
     let is_wanted =
         |at: &usize| changed_key(&batch.records[*at]).is_some_and(|key| filter.matches(key));
     changes(batch, (0..batch.records.len()).filter(is_wanted))
 }
 
-/// The values from `at` on, as far as the batch holds them one after the other. The run counts values.
-fn values(snapshot: &[Held], at: usize, batch: &ReadBatch) -> Arc<EventRun> {
+/// The values from `at` on, as far as the batch holds them one after the other. The chunk counts values.
+fn values(snapshot: &[Held], at: usize, batch: &ReadBatch) -> Arc<EventChunk> {
     let held = batch.first_offset..batch.next_offset;
     let offsets = snapshot[at..]
         .iter()
@@ -137,7 +140,7 @@ fn values(snapshot: &[Held], at: usize, batch: &ReadBatch) -> Arc<EventRun> {
         .map(|offset| (offset - held.start) as usize)
         .collect();
     let places = at as u64..(at + indexes.len()) as u64;
-    Arc::new(EventRun::of_changes(
+    Arc::new(EventChunk::of_changes(
         places,
         frames(batch, indexes.into_iter()),
     ))
@@ -148,8 +151,8 @@ pub(crate) fn watch_reply(request: &WatchRead, read: ReadResult, end: u64) -> Re
     match (read.map(|batch| clip(batch, end)), request) {
         // The log was cut below the read meanwhile, which only another leader does.
         (Ok(batch), _) if batch.records.is_empty() => Err(Failure::Moved),
-        (Ok(batch), WatchRead::Changes { filter, .. }) => run(&changes_for(filter, &batch)),
-        (Ok(batch), WatchRead::Values { snapshot, at }) => run(&values(snapshot, *at, &batch)),
+        (Ok(batch), WatchRead::Changes { filter, .. }) => chunk(&changes_for(filter, &batch)),
+        (Ok(batch), WatchRead::Values { snapshot, at }) => chunk(&values(snapshot, *at, &batch)),
         (Err(ReadError::Trimmed { base, .. }), _) => {
             Ok(Response::Read(Read::Trimmed { base, note: None }))
         }
@@ -204,7 +207,7 @@ impl Logs {
                 }
                 let max_bytes = *max_bytes;
                 if let Some(found) = self.changes.find((log, filter.clone()), *from, max_bytes) {
-                    return cx.reply(ticket, run(&found));
+                    return cx.reply(ticket, chunk(&found));
                 }
                 (*from, max_bytes, end)
             }
@@ -230,10 +233,10 @@ impl Logs {
             );
         };
         let reply = watch_reply(&request, Ok(batch), end);
-        if let (Ok(Response::Read(Read::Run { run, .. })), WatchRead::Changes { filter, .. }) =
+        if let (Ok(Response::Read(Read::Events { chunk, .. })), WatchRead::Changes { filter, .. }) =
             (&reply, request)
         {
-            self.changes.keep((log, filter), max_bytes, run);
+            self.changes.keep((log, filter), max_bytes, chunk);
         }
         cx.reply(ticket, reply);
     }
@@ -320,7 +323,7 @@ impl Logs {
                     (Some(asked), _) if asked.1 > batch.first_offset => {
                         further.push((ticket, asked))
                     }
-                    (_, Some(shared)) => cx.reply(ticket, run(shared)),
+                    (_, Some(shared)) => cx.reply(ticket, chunk(shared)),
                     (Some((filter, _)), None) => {
                         let work = Work::Watch(read_of_changes(cx, filter, batch.first_offset));
                         let request = Request::new(Arc::clone(shard), Generation(0), work);

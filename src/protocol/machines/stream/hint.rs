@@ -15,7 +15,7 @@ pub(crate) type LogEnd = (u64, u64);
 
 /// The plain records at the end of one log, as far as this process has appended them.
 #[derive(Debug, Clone, Default)]
-pub struct PlainRun {
+pub struct PlainTail {
     /// The log's end after the last append. If it ends elsewhere now, it was truncated, emptied or reopened.
     end: LogEnd,
     from: u64,
@@ -25,7 +25,7 @@ pub struct PlainRun {
     backlog: u64,
 }
 
-impl PlainRun {
+impl PlainTail {
     /// Calls `append` with `labels`, to which it may have added a hint. Hints lie about `hint_bytes` apart.
     #[inline]
     pub fn append<'a, T, E>(

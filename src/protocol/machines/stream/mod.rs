@@ -33,7 +33,7 @@ pub use commit::{CommitRecord, COMMIT_VERSION};
 pub(crate) use copy::{copy_of_trimmed_state, shifted_copy};
 pub use copy::{empty_copy, is_valid_commit, COPY_MARK};
 pub use floor::{Floor, HeadTrim, TrimSearch, MAX_TRIM_NOTE_BYTES};
-pub use hint::PlainRun;
+pub use hint::PlainTail;
 pub use index::{StateAt, StreamIndex};
 pub use label::{
     encode_record, into_events, marks_bytes, marks_in, marks_of, plain_label, Label, Labels,

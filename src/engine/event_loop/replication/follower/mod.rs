@@ -120,7 +120,7 @@ impl Follower {
             });
             machine.on_request(request);
         }
-        self.run(cx, id);
+        self.carry_out(cx, id);
     }
 
     /// A closing replica still owes answers to an older leader, and would not learn of a newer one. A generation that
@@ -160,7 +160,7 @@ impl Follower {
     }
 
     /// Carries out what a replica's machine wants.
-    fn run(&mut self, cx: &mut Context<impl Host>, id: u64) {
+    fn carry_out(&mut self, cx: &mut Context<impl Host>, id: u64) {
         let Some(replica) = self.replicas.get_mut(id) else {
             return;
         };
@@ -226,7 +226,7 @@ impl Follower {
         });
         if let Some(replica) = self.replicas.get_mut(id) {
             replica.machine.on_disk_done(work, result);
-            self.run(cx, id);
+            self.carry_out(cx, id);
         }
     }
 
@@ -239,7 +239,7 @@ impl Follower {
     ) {
         if let Some(replica) = self.replicas.get_mut(id) {
             replica.handle_read(work, read);
-            self.run(cx, id);
+            self.carry_out(cx, id);
         }
     }
 
@@ -268,7 +268,7 @@ impl Follower {
     ) -> Option<u64> {
         let id = *self.by_key.get(key)?;
         let base = self.replicas.get_mut(id)?.machine.on_lost(lost)?;
-        self.run(cx, id);
+        self.carry_out(cx, id);
         Some(base)
     }
 
@@ -280,7 +280,7 @@ impl Follower {
         if let Some(replica) = self.replicas.get_mut(id) {
             replica.load_state(cx);
         }
-        self.run(cx, id);
+        self.carry_out(cx, id);
     }
 
     /// Before [`Self::handle_catalog`]: the shards it will close, and when each was last asked.
@@ -311,7 +311,7 @@ impl Follower {
                 replica.is_closing = true;
                 self.by_key.remove(&replica.key);
             }
-            self.run(cx, id);
+            self.carry_out(cx, id);
         }
         cx.metrics.follower_logs.set(self.by_key.len() as u64);
     }

@@ -84,7 +84,7 @@ impl Follower {
         let writer = Writer::Replica { replica: id, work };
         if let Err(error) = replica.append(cx, append, writer, &mut self.labels) {
             replica.machine.on_disk_done(work, Err(error));
-            self.run(cx, id);
+            self.carry_out(cx, id);
         }
         Some(())
     }

@@ -368,13 +368,13 @@ impl Leader {
                 return None;
             }
             if led.renews_lease(cx, need) {
-                self.run(cx, id);
+                self.carry_out(cx, id);
             }
             return Some(request);
         }
         self.held
             .push(cx, &mut led.held[need as usize], ticket, request);
-        self.run(cx, id);
+        self.carry_out(cx, id);
         None
     }
 
@@ -404,7 +404,7 @@ impl Leader {
                 .as_ref()
                 .is_some_and(|machine| machine.lacks_room());
         if passes && led.renews_lease(cx, need) {
-            self.run(cx, id);
+            self.carry_out(cx, id);
         }
         passes
     }

@@ -269,7 +269,7 @@ impl Leader {
                 led.followers = led.assignment.followers.iter().map(follower).collect();
                 led.epoch += 1;
                 led.update_plans(cx, &self.speeds);
-                self.run(cx, id);
+                self.carry_out(cx, id);
             }
             Err(refusal) => {
                 let shard = Arc::clone(&led.shard);

@@ -67,7 +67,7 @@ impl Leader {
         let is_old = label.time_us.saturating_add(age_us) <= cx.agreed.steady_us() + AGE_MARGIN_US;
         if let Some(machine) = self.machine(id, epoch) {
             machine.on_start_judged(read.first_offset + 1, is_old, cx.mono);
-            self.run(cx, id);
+            self.carry_out(cx, id);
         }
     }
 }

@@ -381,7 +381,7 @@ impl Leader {
             }
             let rebuilds = &*cx.settings.rebuilds;
             machine.on_answer(to.follower, to.log, to.id, answer, cx.mono, rebuilds);
-            self.run(cx, to.led);
+            self.carry_out(cx, to.led);
         }
     }
 }

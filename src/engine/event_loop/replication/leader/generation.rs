@@ -51,7 +51,7 @@ impl Leader {
         }
         if let Some(machine) = self.machine(id, epoch) {
             machine.on_recorded(is_durable);
-            self.run(cx, id);
+            self.carry_out(cx, id);
         }
     }
 

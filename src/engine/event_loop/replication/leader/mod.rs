@@ -286,7 +286,7 @@ impl Leader {
                     linger::end_if_large(cx, machine, log);
                 }
             }
-            self.run(cx, id);
+            self.carry_out(cx, id);
         }
         self.readable.push(log);
     }
@@ -321,11 +321,11 @@ impl Leader {
         if let Some(machine) = self.shards.get_mut(id).and_then(|led| led.machine.as_mut()) {
             input(machine);
         }
-        self.run(cx, id);
+        self.carry_out(cx, id);
     }
 
     /// Carries out what a machine decided, and queues what it wants to send.
-    fn run<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
+    fn carry_out<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
         if cx.is_on_etcd() {
             self.review(cx, id);
         }

@@ -184,7 +184,7 @@ impl Leader {
         if is_news {
             for id in self.shards.tokens() {
                 self.update_facts(cx, id);
-                self.run(cx, id);
+                self.carry_out(cx, id);
             }
         }
     }

@@ -280,7 +280,7 @@ impl Leader {
                 .as_ref()
                 .is_some_and(|it| it.violation().is_some())
             {
-                self.run(cx, id);
+                self.carry_out(cx, id);
             }
             return None;
         };
@@ -454,7 +454,7 @@ impl Leader {
         let machine = self.machine(origin.led, origin.epoch)?;
         let is_filling = machine.is_filling(origin.follower);
         if !machine.on_fetched(origin.follower, origin.log, origin.id, fetched, cx.mono) {
-            self.run(cx, origin.led);
+            self.carry_out(cx, origin.led);
             return None;
         }
         let Batch { payloads, checksum } = match machine.takes_marks(origin.follower, origin.log) {

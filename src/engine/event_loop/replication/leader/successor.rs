@@ -86,7 +86,7 @@ impl Leader {
         };
         if let Some(machine) = self.machine(asked.led, asked.epoch) {
             machine.on_load_answer(asked.successor, is_over, cx.mono);
-            self.run(cx, asked.led);
+            self.carry_out(cx, asked.led);
         }
     }
 }

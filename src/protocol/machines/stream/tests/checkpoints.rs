@@ -28,7 +28,7 @@ fn device() -> Sim {
 /// One log's leader. It does what `event_loop::logs` does.
 struct Leader {
     shard: u32,
-    run: PlainRun,
+    run: PlainTail,
     index: StreamIndex,
     carry: Carry,
     reads: u64,
@@ -40,7 +40,7 @@ impl Leader {
         let log = sim.log(shard);
         Self {
             shard,
-            run: PlainRun::default(),
+            run: PlainTail::default(),
             index: StreamIndex::new(sim.machine.tail(log), limits),
             carry: Carry::default(),
             reads: 0,

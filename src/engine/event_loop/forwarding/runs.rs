@@ -320,7 +320,7 @@ impl Forwards {
         let mut runs = std::mem::take(&mut self.open.runs);
         for run in runs.drain(..) {
             // A link sends at once only if it has nothing else to report or to write.
-            self.run(cx, links, leader);
+            self.serve_links(cx, links, leader);
             let content = Rc::new(Content {
                 owner: cx.node_id(run.owner).clone(),
                 senders: run.senders,
@@ -342,7 +342,7 @@ impl Forwards {
                     let id = self.take_out(&content, entry, waiting);
                     self.attempt(cx, links, id, ForwardKind::Authorized, Turn::Send);
                 }
-                self.run(cx, links, leader);
+                self.serve_links(cx, links, leader);
                 continue;
             };
             let publishes = run

@@ -1,8 +1,8 @@
 //! Records for subscribers: read once, encoded once, whoever gets them.
 //!
 //! Subscribers that keep up are at the same place of a log in the same turn. The first of them that
-//! reads makes a run of the records; the others of that turn share it, and its frame with it, on
-//! other cores as well. A run lives as long as somebody's transport holds its bytes.
+//! reads makes a chunk of the records; the others of that turn share it, and its frame with it, on
+//! other cores as well. A chunk lives as long as somebody's transport holds its bytes.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -18,17 +18,17 @@ use super::clip;
 
 /// Payloads from this size on are shared with the log's memory, not copied into the frame.
 const SHARE_FROM_BYTES: usize = 4096;
-/// Records of one run; empty ones take four bytes of a frame each, and a frame has a bound.
-const MAX_RUN_RECORDS: usize = 65_536;
-/// Runs of one turn remembered; the oldest is forgotten for a further one.
-const MAX_RUNS: usize = 64;
+/// Records of one chunk; empty ones take four bytes of a frame each, and a frame has a bound.
+const MAX_CHUNK_RECORDS: usize = 65_536;
+/// Chunks of one turn remembered; the oldest is forgotten for a further one.
+const MAX_CHUNKS: usize = 64;
 
 /// The parts of a frame, in order.
 type Frame = Result<Arc<[Bytes]>, EncodeError>;
 
 /// Records of one log that follow one another, or the changes among them that a watcher follows.
 #[derive(Debug)]
-pub struct EventRun {
+pub struct EventChunk {
     /// Without records for changes, and for copies of state.
     batch: ReadBatch,
     records: u64,
@@ -45,11 +45,11 @@ pub struct EventFields {
     pub publishers: bool,
 }
 
-impl EventRun {
+impl EventChunk {
     /// The records of `read` that lie below `readable_end`, as many as a frame may hold: events, or
     /// copies of state, whichever comes first.
     pub fn new(read: ReadBatch, readable_end: u64) -> Self {
-        let end = readable_end.min(read.first_offset.saturating_add(MAX_RUN_RECORDS as u64));
+        let end = readable_end.min(read.first_offset.saturating_add(MAX_CHUNK_RECORDS as u64));
         let mut batch = clip(read, end);
         // Only commits, among them the copies of state, are not events as they are stored.
         let is_commit = |stamp| Label::of(stamp).mark.role == RecordRole::Commit;
@@ -57,11 +57,11 @@ impl EventRun {
             return Self::of_events(batch);
         }
         let (is_copy, other) = {
-            let mut runs = batch
+            let mut labels = batch
                 .runs()
                 .map(|(at, it)| (at.start, Label::of(it).is_copy()));
-            let is_copy = runs.next().is_some_and(|(_, is_copy)| is_copy);
-            (is_copy, runs.find(|run| run.1 != is_copy))
+            let is_copy = labels.next().is_some_and(|(_, is_copy)| is_copy);
+            (is_copy, labels.find(|(_, other)| *other != is_copy))
         };
         if let Some((at, _)) = other {
             let end = batch.first_offset + at as u64;
@@ -86,7 +86,7 @@ impl EventRun {
     pub fn of_changes(offsets: Range<u64>, frames: Vec<Bytes>) -> Self {
         let mut batch = ReadBatch::empty_at(offsets.start);
         batch.next_offset = offsets.end;
-        let mut run = Self {
+        let mut chunk = Self {
             batch,
             records: frames.len() as u64,
             payload_bytes: frames.iter().map(Bytes::len).sum(),
@@ -98,11 +98,11 @@ impl EventRun {
         } else {
             frames
         };
-        run.frames[0] = OnceLock::from(Ok(parts.into()));
-        run
+        chunk.frames[0] = OnceLock::from(Ok(parts.into()));
+        chunk
     }
 
-    /// The part of a stream's run below `end`, with frames of its own.
+    /// The part of a stream's chunk below `end`, with frames of its own.
     pub(crate) fn below(&self, end: u64) -> Self {
         let batch = clip(self.batch.clone(), end);
         if batch.records.is_empty() {
@@ -177,13 +177,13 @@ impl EventRun {
     }
 }
 
-/// The runs made in this turn. `L` names a log.
-pub(crate) struct EventRuns<L> {
-    made: Vec<(L, usize, Arc<EventRun>)>,
+/// The chunks made in this turn. `L` names a log.
+pub(crate) struct EventChunks<L> {
+    made: Vec<(L, usize, Arc<EventChunk>)>,
     oldest: usize,
 }
 
-impl<L> Default for EventRuns<L> {
+impl<L> Default for EventChunks<L> {
     fn default() -> Self {
         Self {
             made: Vec::new(),
@@ -192,23 +192,23 @@ impl<L> Default for EventRuns<L> {
     }
 }
 
-impl<L: PartialEq> EventRuns<L> {
-    /// A run that a read of at most `max_bytes` from `from` has brought.
-    pub(crate) fn find(&self, log: L, from: u64, max_bytes: usize) -> Option<Arc<EventRun>> {
-        let found = self.made.iter().find(|(of, bytes, run)| {
-            *of == log && *bytes == max_bytes && run.first_offset() == from
+impl<L: PartialEq> EventChunks<L> {
+    /// A chunk that a read of at most `max_bytes` from `from` has brought.
+    pub(crate) fn find(&self, log: L, from: u64, max_bytes: usize) -> Option<Arc<EventChunk>> {
+        let found = self.made.iter().find(|(of, bytes, chunk)| {
+            *of == log && *bytes == max_bytes && chunk.first_offset() == from
         });
-        found.map(|(_, _, run)| Arc::clone(run))
+        found.map(|(_, _, chunk)| Arc::clone(chunk))
     }
 
-    /// Remembers a run until the turn ends.
-    pub(crate) fn keep(&mut self, log: L, max_bytes: usize, run: &Arc<EventRun>) {
-        let entry = (log, max_bytes, Arc::clone(run));
-        if self.made.len() < MAX_RUNS {
+    /// Remembers a chunk until the turn ends.
+    pub(crate) fn keep(&mut self, log: L, max_bytes: usize, chunk: &Arc<EventChunk>) {
+        let entry = (log, max_bytes, Arc::clone(chunk));
+        if self.made.len() < MAX_CHUNKS {
             self.made.push(entry);
         } else {
             self.made[self.oldest] = entry;
-            self.oldest = (self.oldest + 1) % MAX_RUNS;
+            self.oldest = (self.oldest + 1) % MAX_CHUNKS;
         }
     }
 
@@ -232,7 +232,7 @@ mod tests {
         publishers: false,
     };
 
-    fn run(first_offset: u64, sizes: &[usize], readable_end: u64) -> EventRun {
+    fn chunk(first_offset: u64, sizes: &[usize], readable_end: u64) -> EventChunk {
         let records: Vec<Bytes> = sizes.iter().map(|&n| Bytes::from(vec![7; n])).collect();
         let next_offset = first_offset + records.len() as u64;
         let read = ReadBatch {
@@ -241,7 +241,7 @@ mod tests {
             next_offset,
             stamps: Vec::new(),
         };
-        EventRun::new(read, readable_end)
+        EventChunk::new(read, readable_end)
     }
 
     fn decode(frame: &[Bytes]) -> EventBatch {
@@ -258,49 +258,52 @@ mod tests {
 
     #[test]
     fn everybody_gets_the_same_bytes() {
-        let run = run(5, &[10, 5000, 0], 100);
-        let [one, two] = [run.frame(OFFSETS).unwrap(), run.frame(OFFSETS).unwrap()];
+        let chunk = chunk(5, &[10, 5000, 0], 100);
+        let [one, two] = [chunk.frame(OFFSETS).unwrap(), chunk.frame(OFFSETS).unwrap()];
         assert!(Arc::ptr_eq(&one, &two), "encoded once");
         let batch = decode(&one);
         assert_eq!((batch.base_offset, batch.payloads.len()), (Some(5), 3));
         assert_eq!(batch.payloads[1].len(), 5000);
-        let plain = decode(&run.frame(EventFields::default()).unwrap());
+        let plain = decode(&chunk.frame(EventFields::default()).unwrap());
         assert_eq!((plain.base_offset, plain.payloads.len()), (None, 3));
-        let gap = decode(&run.frame_after_gap(OFFSETS, 2).unwrap());
+        let gap = decode(&chunk.frame_after_gap(OFFSETS, 2).unwrap());
         assert_eq!((gap.base_offset, gap.skipped_before), (Some(5), 2));
     }
 
     #[test]
-    fn nothing_past_the_readable_end_is_in_a_run() {
+    fn nothing_past_the_readable_end_is_in_a_chunk() {
         for (end, expected) in [(9, 3), (8, 3), (7, 2), (6, 1), (5, 0), (4, 0)] {
-            let run = run(5, &[1, 1, 1], end);
-            assert_eq!((run.records(), run.next_offset()), (expected, 5 + expected));
+            let chunk = chunk(5, &[1, 1, 1], end);
+            assert_eq!(
+                (chunk.records(), chunk.next_offset()),
+                (expected, 5 + expected)
+            );
         }
     }
 
     #[test]
     fn any_number_of_empty_records_fits_a_frame() {
-        let run = run(0, &vec![0; MAX_RUN_RECORDS * 100], u64::MAX);
-        assert_eq!(run.next_offset(), MAX_RUN_RECORDS as u64);
+        let chunk = chunk(0, &vec![0; MAX_CHUNK_RECORDS * 100], u64::MAX);
+        assert_eq!(chunk.next_offset(), MAX_CHUNK_RECORDS as u64);
         assert_eq!(
-            decode(&run.frame(OFFSETS).unwrap()).payloads.len(),
-            MAX_RUN_RECORDS
+            decode(&chunk.frame(OFFSETS).unwrap()).payloads.len(),
+            MAX_CHUNK_RECORDS
         );
     }
 
     #[test]
     fn what_is_remembered_is_bounded_and_goes_with_the_turn() {
-        let mut runs = EventRuns::default();
+        let mut chunks = EventChunks::default();
         for from in 0..200u64 {
-            let made = Arc::new(run(from, &[1], 1000));
-            runs.keep('a', 10, &made);
-            let found = runs.find('a', from, 10).unwrap();
+            let made = Arc::new(chunk(from, &[1], 1000));
+            chunks.keep('a', 10, &made);
+            let found = chunks.find('a', from, 10).unwrap();
             assert!(Arc::ptr_eq(&found, &made));
-            assert!(runs.find('a', from, 11).is_none());
-            assert!(runs.find('b', from, 10).is_none());
+            assert!(chunks.find('a', from, 11).is_none());
+            assert!(chunks.find('b', from, 10).is_none());
         }
-        assert_eq!(runs.made.len(), MAX_RUNS);
-        runs.forget();
-        assert!(runs.find('a', 199, 10).is_none());
+        assert_eq!(chunks.made.len(), MAX_CHUNKS);
+        chunks.forget();
+        assert!(chunks.find('a', 199, 10).is_none());
     }
 }
