@@ -22,6 +22,9 @@ const MIN_WRITE_GOAL: Duration = Duration::from_millis(100);
 /// With a longer goal, the answers of a busy follower would come too late to renew its leader's lease.
 const MAX_WRITE_GOAL: Duration = Duration::from_millis(625);
 
+/// The goal of replication, in per cent of that of writes. It makes a second of [`MAX_WRITE_GOAL`], which a lease outlasts.
+const REPLICATION_GOAL_PERCENT: u32 = 160;
+
 /// Every setting that reaches a core, the same for all cores. The simulator draws from it too.
 #[derive(Debug, Clone)]
 pub struct CoreSettings {
@@ -173,7 +176,7 @@ impl CoreSettings {
     /// How long a follower should take to answer. It exceeds the goal of that broker's own writes, which therefore give way
     /// to records that are already stored elsewhere.
     pub(super) fn replication_goal(&self) -> Duration {
-        self.write_goal() * 8 / 5
+        self.write_goal() * REPLICATION_GOAL_PERCENT / 100
     }
 
     /// How long a client's request may wait before it is served or forwarded.

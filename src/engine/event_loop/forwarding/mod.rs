@@ -4,7 +4,8 @@
 //! [`runs`]. Any other forward, and an entry of a run that was not stored, is a [`Pending`] one with a frame of its own. Only
 //! after a failed attempt does it get a machine, which picks the next target and decides about retries.
 //!
-//! Invariant INV-4: a forwarded request is answered from the owner's answer and from nothing else.
+//! Invariant INV-4: a forwarded request is answered from the owner's answer and from nothing else. So a forward never ends while
+//! a link or a core has its attempt. Links count and drop late answers, and pass on exactly one result for each attempt.
 
 mod admission;
 mod body;
@@ -33,6 +34,7 @@ use felix_uring_protocol::machines::peer::Placed;
 
 use super::context::{Alarm, Context, Failure, Reply, Response, Slots, Timer};
 use super::host::Host;
+use super::internal_fault::internal_fault;
 use super::links::{ForwardEvent, LinkId, Links};
 use super::replication::Leader;
 use crate::transport::{ConnId, StreamId};
@@ -43,6 +45,9 @@ use pending::Pending;
 pub(super) use body::{ForwardBody, ForwardWork, Sender};
 pub(super) use end::{Done, ForwardEnd, ForwardFailure};
 pub(super) use runs::{ForwardedBatch, RunRound};
+
+/// Rounds of housekeeping, so two to three seconds: longer than a new leader waits for its predecessor's lease to end.
+const OPENING_ROUNDS: u8 = 3;
 
 pub(super) struct Forwards {
     admission: Admission<Unsent>,
@@ -189,7 +194,8 @@ impl Forwards {
         step: Step<PeerReply>,
     ) {
         match (step, self.pending.get_mut(id)) {
-            (Step::Nothing, _) | (_, None) => {}
+            (Step::Nothing, _) => {}
+            (_, None) => internal_fault(&cx.metrics, "a forward that has ended takes a step"),
             (Step::WaitUntil(_), _) if cx.is_draining => {
                 self.give_up(cx, id, ForwardFailure::Stopping)
             }
@@ -219,7 +225,7 @@ impl Forwards {
             return self.give_up(cx, id, ForwardFailure::Stopping);
         }
         let Some(pending) = self.pending.get_mut(id) else {
-            return;
+            return internal_fault(&cx.metrics, "a forward that has ended is attempted");
         };
         if !self.unversioned.is_empty() && self.unversioned.contains(&pending.target.node) {
             pending.body.drop_version();
@@ -272,7 +278,7 @@ impl Forwards {
             ..
         }) = self.pending.get(id)
         else {
-            return;
+            return internal_fault(&cx.metrics, "a forward has ended while its link had it");
         };
         let Placed {
             stream,
@@ -340,7 +346,7 @@ impl Forwards {
         result: SendResult<PeerReply>,
     ) {
         let Some(pending) = self.pending.get_mut(id) else {
-            return;
+            return internal_fault(&cx.metrics, "a forward has ended before its attempt");
         };
         if let Some(place) = pending.place.take() {
             links.release_place(place);
@@ -381,9 +387,8 @@ impl Forwards {
         id: u64,
         error: PeerError,
     ) {
-        let Some(pending) = self.pending.get_mut(id) else {
-            return;
-        };
+        let pending = self.pending.get_mut(id);
+        let pending = pending.expect("the caller has found it");
         if pending.body.drop_version() {
             self.unversioned.insert(pending.target.node.clone());
             self.attempt(cx, links, id, ForwardKind::Authorized, Turn::Send);
@@ -408,7 +413,7 @@ impl Forwards {
     /// Takes a forward out of its window and its chain, and queues its end for its client.
     fn finish(&mut self, cx: &Context<impl Host>, id: u64, end: ForwardEnd) {
         let Some(pending) = self.pending.remove(id) else {
-            return;
+            return internal_fault(&cx.metrics, "a forward ends twice");
         };
         if let Some(permit) = pending.permit {
             self.admission.release(*permit, end.is_ok(), cx.mono);
@@ -422,6 +427,7 @@ impl Forwards {
     }
 
     pub(super) fn handle_timer(&mut self, cx: &mut Context<impl Host>, links: &mut Links, id: u64) {
+        // Timers are not cancelled, so the forward may have ended.
         if let Some(pending) = self.pending.get_mut(id) {
             let owner = current_owner(cx, &pending.body.shard_id);
             let step = pending.machine(cx).on_time(cx.mono, owner.as_ref());
@@ -431,7 +437,7 @@ impl Forwards {
 
     /// Forwards that wait learn of a newer owner at once.
     pub(super) fn handle_catalog(&mut self, cx: &mut Context<impl Host>, links: &mut Links) {
-        self.opening_rounds = 3;
+        self.opening_rounds = OPENING_ROUNDS;
         for id in self.pending.tokens() {
             let step = self.pending.get_mut(id).and_then(|pending| {
                 let owner = current_owner(cx, &pending.body.shard_id)?;

@@ -29,6 +29,7 @@ use super::pending::{stream_of_origin, Pending};
 use super::{ForwardBody, ForwardWork, Forwards, Sender};
 use crate::event_loop::context::{push_growing, ClientBatch, Context, StoredBatch, FULL_RUN_BYTES};
 use crate::event_loop::host::Host;
+use crate::event_loop::internal_fault::internal_fault;
 use crate::event_loop::links::{LinkId, LinkPlace, Links, OutgoingRun, RunKind};
 use crate::event_loop::replication::Leader;
 use crate::metrics::FrameFault;
@@ -372,8 +373,10 @@ impl Forwards {
         answer: RunAnswer,
     ) -> Option<(NodeId, Vec<StoredBatch>)> {
         let Some(sent) = self.runs.get(run) else {
-            // Only a peer that answers after its last answer gets here.
-            cx.metrics.frames_refused.inc(FrameFault::PeerLateAnswer);
+            internal_fault(
+                &cx.metrics,
+                "a link has an answer for a run that it has ended",
+            );
             return None;
         };
         let content = Rc::clone(&sent.content);
