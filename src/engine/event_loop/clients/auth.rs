@@ -1,5 +1,6 @@
 //! The authentication of one stream.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +9,8 @@ use felix_uring_protocol::auth::key_ring::FETCH_TIMEOUT;
 use felix_uring_protocol::auth::{
     Action, AuthError, Denial, Grant, Issue, Refused, Resource, Verified,
 };
+use felix_uring_protocol::catalog::StreamRoute;
+use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::machines::client_code::of_route_refusal;
 use felix_uring_protocol::machines::ownership::RouteRefusal;
 use felix_uring_protocol::machines::MonoTime;
@@ -39,6 +42,8 @@ pub(super) struct Identity {
     pub issue: Issue,
     /// Goes along with everything forwarded; the owner verifies it again.
     pub sender: Rc<Sender>,
+    /// The first shard of the stream to which it was last allowed to publish. It is compared by its address.
+    last_stream: RefCell<Option<Arc<ShardId>>>,
 }
 
 impl Identity {
@@ -48,6 +53,25 @@ impl Identity {
             true => Ok(()),
             false => Err(of_route_refusal(RouteRefusal::Forbidden)),
         }
+    }
+
+    /// The same for a publish. A client that waits for each answer would otherwise have its permissions matched for each.
+    #[inline]
+    pub(super) fn authorize_publish(
+        &self,
+        resource: Resource<'_>,
+        route: Option<&StreamRoute>,
+    ) -> Result<(), Refusal> {
+        let stream = route.map(|route| &route.shards[0].shard_id);
+        let mut last = self.last_stream.borrow_mut();
+        if !stream
+            .zip(last.as_ref())
+            .is_some_and(|(stream, last)| Arc::ptr_eq(stream, last))
+        {
+            self.authorize(Action::StreamPublish, resource)?;
+            *last = stream.cloned();
+        }
+        Ok(())
     }
 
     /// The same for one key of a cache, or with `is_prefix` for all that begin with `key`.
@@ -174,6 +198,7 @@ fn identity_of(
             }),
             grant,
             issue,
+            last_stream: RefCell::default(),
         })),
         Err(_) => Err(AuthError::Malformed.into()),
     }

@@ -1,6 +1,6 @@
 //! The checks of a publish, and the shard it goes to.
 
-use felix_uring_protocol::auth::{Action, Resource};
+use felix_uring_protocol::auth::Resource;
 use felix_uring_protocol::catalog::{ShardRoute, StreamRoute};
 use felix_uring_protocol::limits::MAX_RECORD_BYTES;
 use felix_uring_protocol::machines::client_code::invalid;
@@ -178,8 +178,9 @@ fn check_publish<'r>(
                 ..
             } = *publish;
             let resource = Resource::stream(tenant, namespace, stream);
-            identity.authorize(Action::StreamPublish, resource)?;
-            found(batches.routes.stream(tenant, namespace, stream))?
+            let route = batches.routes.stream(tenant, namespace, stream);
+            identity.authorize_publish(resource, route)?;
+            found(route)?
         }
     };
     batches.allowed = Some(route);

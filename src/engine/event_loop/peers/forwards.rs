@@ -54,6 +54,15 @@ impl<'a> Presented<'a> {
         }
     }
 
+    /// A credential that needs no verification, because it has this grant.
+    pub(super) fn verified(grant: Arc<Grant>, tenant: &'a str) -> Self {
+        Self {
+            credential: None,
+            tenant,
+            verified: Some(Ok(grant)),
+        }
+    }
+
     /// What the credential stands for, once a forward has been admitted with it.
     pub(super) fn grant(&self) -> Option<&Arc<Grant>> {
         self.verified.as_ref()?.as_ref().ok()

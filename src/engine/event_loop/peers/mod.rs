@@ -9,6 +9,7 @@ mod forwards;
 mod load;
 mod requests;
 mod runs;
+mod senders;
 mod stream;
 mod unrouted;
 

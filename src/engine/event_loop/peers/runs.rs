@@ -3,22 +3,25 @@
 //!
 //! A run counts as one request of its stream and of its tenant.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use felix_uring_protocol::auth::Grant;
+use felix_uring_protocol::catalog::StreamRoute;
 use felix_uring_protocol::ids::{CorrelationId, ShardKind};
 use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::machines::outcome::Appended;
 use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{
-    Credential, EntryAnswer, EntryOutcome, Extension, HandleFault, Kind, RunAnswer, RunSender,
+    EntryAnswer, EntryOutcome, Extension, HandleFault, Kind, RunAnswer, RunEntry, RunSender,
     SharedRun, Text,
 };
 
 use super::forwards::{may_publish, Denial, Presented};
 use super::requests::{find_stream, refusal_of_write};
-use super::stream::PeerStream;
+use super::senders::{KnownSender, VerdictTime};
+use super::stream::{PeerRefusal, PeerStream};
 use super::Peers;
 use crate::event_loop::context::{BatchWaiter, Context, Failure};
 use crate::event_loop::host::Host;
@@ -50,89 +53,154 @@ struct Place {
     tenant: Tenant,
 }
 
+/// A run while its entries are admitted.
+struct Admitting<'a> {
+    correlation: CorrelationId,
+    tenant: &'a str,
+    time: VerdictTime,
+    /// Only a verified credential proves the tenant, so a run asks for its place with its first valid entry.
+    place: Option<Result<Place, Failure>>,
+    admitted: usize,
+    denied: Vec<EntryAnswer>,
+}
+
+/// The stream of a section, or why it has none.
+type FoundStream<'r> = Result<Option<&'r StreamRoute>, PeerRefusal<'static>>;
+
 impl<H: Host> PeerStream<'_, H> {
     pub(super) fn serve_run(&mut self, leader: &Leader, run: SharedRun) {
-        let credentials = match self.credentials_of(run.senders) {
-            Ok(credentials) => credentials,
+        let senders = match self.look_up_senders(run.senders) {
+            Ok(senders) => senders,
             Err(fault) => return self.close_for_unreadable(fault.reason()),
         };
         if run.has_many_writers {
             self.cx.note_many_forwarded_writers();
         }
         let routes = Arc::clone(&self.cx.routes);
-        let tenant = run.tenant.as_str();
-        let mut senders = credentials.iter().peekable();
-        let mut presented = Presented::new(None, tenant);
-        // Only a verified credential proves the tenant, so the run asks for its place with its first admitted entry.
-        let mut place = None;
-        let mut admitted = 0;
-        let mut denied = Vec::new();
+        let mut admitting = Admitting {
+            correlation: run.correlation,
+            tenant: run.tenant.as_str(),
+            time: VerdictTime::now(self.cx),
+            place: None,
+            admitted: 0,
+            denied: Vec::new(),
+        };
+        let mut senders = &senders[..];
         for section in run.sections {
-            let names = [tenant, section.namespace.as_str(), section.stream.as_str()];
+            let names = [
+                admitting.tenant,
+                section.namespace.as_str(),
+                section.stream.as_str(),
+            ];
             let stream = find_stream(&routes, ShardKind::Stream, names);
-            let mut allows = may_publish(names);
             self.count_requests(Kind::AuthorizedForwardPublish, section.entries.len() as u64);
-            for entry in section.entries {
-                while let Some((_, credential)) = senders.next_if(|(first, _)| *first <= entry.id) {
-                    presented = Presented::new(Some(credential), tenant);
-                    allows = may_publish(names);
+            let mut entries = section.entries.into_iter().peekable();
+            while let Some(first) = entries.peek() {
+                while senders.get(1).is_some_and(|(from, _)| *from <= first.id) {
+                    senders = &senders[1..];
                 }
-                let route = stream.map(|stream| stream?.shards.get(entry.shard as usize));
-                let judged =
-                    self.judge(leader, route, entry.generation, &mut presented, &mut allows);
-                let route = match judged {
-                    Ok(route) => route,
-                    Err(denial) => {
-                        denied.push(self.deny(entry.id, denial));
-                        continue;
-                    }
-                };
-                let grant = presented.grant();
-                let grant = grant.expect("OWN-1: a forward is served only with a valid credential");
-                let taken = place.get_or_insert_with(|| self.take_place(run.correlation, grant));
-                let Some(Place { token, tenant }) = *taken else {
-                    let overload = Failure::Full(Limit::PeerRequests).to_peer();
-                    denied.push(self.deny(entry.id, Denial::Refuse(overload)));
-                    continue;
-                };
-                let waiter = BatchWaiter::Peer {
-                    run: token,
-                    id: entry.id,
-                };
-                self.cx.gather(tenant, route, entry.payloads, grant, waiter);
-                admitted += 1;
+                let end_id = senders.get(1).map(|(from, _)| *from);
+                let is_of_sender = |entry: &RunEntry| end_id.is_none_or(|end| entry.id < end);
+                let of_sender = std::iter::from_fn(|| entries.next_if(is_of_sender));
+                self.admit_entries(
+                    leader,
+                    &mut admitting,
+                    (names, stream),
+                    &senders[0].1,
+                    of_sender,
+                );
             }
         }
-        let Some(place) = place.flatten() else {
+        let Admitting {
+            place,
+            admitted,
+            denied,
+            ..
+        } = admitting;
+        let Some(Ok(place)) = place else {
             return self.answer_run(run.correlation, denied, Answered::Wholly);
         };
         let served = self.runs.get_mut(place.token);
-        served
-            .expect("no reply is delivered during a read")
-            .open_entries = admitted;
+        let served = served.expect("no reply is delivered during a read");
+        served.open_entries = admitted;
         if !denied.is_empty() {
             self.answer_run(run.correlation, denied, Answered::Partly);
         }
     }
 
-    /// The first id and the credential of each sender.
-    fn credentials_of(
+    /// Each sender with the id of its first entry.
+    fn look_up_senders(
         &mut self,
         senders: Vec<RunSender>,
-    ) -> Result<Vec<(u8, Credential)>, HandleFault> {
-        let table = &mut self.state.credentials;
-        let look_up = |sender: RunSender| {
-            let credential = table.look_up(sender.handle, sender.credential)?;
-            Ok((sender.first_id, credential.clone()))
-        };
-        senders.into_iter().map(look_up).collect()
+    ) -> Result<Vec<(u8, Rc<KnownSender>)>, HandleFault> {
+        let state = &mut *self.state;
+        let mut known = Vec::with_capacity(senders.len());
+        for sender in senders {
+            let first_id = sender.first_id;
+            known.push((
+                first_id,
+                state.senders.look_up(&mut state.credentials, sender)?,
+            ));
+        }
+        Ok(known)
     }
 
-    /// `None` if the tenant has its share of the requests in flight.
-    fn take_place(&mut self, correlation: CorrelationId, grant: &Grant) -> Option<Place> {
+    /// Gathers or denies entries that have one stream and one sender.
+    #[inline]
+    fn admit_entries(
+        &mut self,
+        leader: &Leader,
+        run: &mut Admitting<'_>,
+        (names, stream): ([&str; 3], FoundStream<'_>),
+        sender: &KnownSender,
+        entries: impl Iterator<Item = RunEntry>,
+    ) {
+        let found = stream.ok().flatten();
+        let known = found.and_then(|stream| sender.grant_for(stream, run.time));
+        let mut is_permitted = known.is_some();
+        let mut presented = match known {
+            Some(grant) => Presented::verified(grant, run.tenant),
+            None => Presented::new(Some(&sender.credential), run.tenant),
+        };
+        let mut may_publish = may_publish(names);
+        for entry in entries {
+            let route = stream.map(|stream| stream?.shards.get(entry.shard as usize));
+            let allows = |grant: &Grant| is_permitted || may_publish(grant);
+            let route = match self.judge(leader, route, entry.generation, &mut presented, allows) {
+                Ok(route) => route,
+                Err(denial) => {
+                    run.denied.push(self.deny(entry.id, denial));
+                    continue;
+                }
+            };
+            let grant = presented.grant();
+            let grant = grant.expect("OWN-1: a forward is served only with a valid credential");
+            if let (false, Some(stream)) = (is_permitted, found) {
+                sender.note_permit(stream, run.time, grant);
+                is_permitted = true;
+            }
+            let take_place = || self.take_place(run.correlation, grant);
+            match *run.place.get_or_insert_with(take_place) {
+                Ok(Place { token, tenant }) => {
+                    let waiter = BatchWaiter::Peer {
+                        run: token,
+                        id: entry.id,
+                    };
+                    self.cx.gather(tenant, route, entry.payloads, grant, waiter);
+                    run.admitted += 1;
+                }
+                Err(full) => run
+                    .denied
+                    .push(self.deny(entry.id, Denial::Refuse(full.to_peer()))),
+            }
+        }
+    }
+
+    /// Fails if the tenant has its share of the requests in flight.
+    fn take_place(&mut self, correlation: CorrelationId, grant: &Grant) -> Result<Place, Failure> {
         let tenant = self.cx.tenant(&grant.tenant);
         if !self.load.take(self.cx, self.state, tenant) {
-            return None;
+            return Err(Failure::Full(Limit::PeerRequests));
         }
         let token = self.runs.insert(PeerRun {
             origin: self.id,
@@ -141,7 +209,7 @@ impl<H: Host> PeerStream<'_, H> {
             read_at: self.cx.mono,
             open_entries: 0,
         });
-        Some(Place { token, tenant })
+        Ok(Place { token, tenant })
     }
 
     /// Counts an entry that is not stored, and returns its answer.

@@ -14,6 +14,7 @@ use felix_uring_protocol::wire::internal::{
 
 use super::batches::SharedFrame;
 use super::runs::PeerRun;
+use super::senders::KnownSenders;
 use super::{Connection, Load};
 use crate::event_loop::context::{peer_code, Context, Slots, Timer};
 use crate::event_loop::host::{Host, Network};
@@ -35,6 +36,7 @@ pub(super) struct StreamState {
     /// The publishes of a frame of kind 0x4611 or 0x4614 that have not been served yet, by credential.
     pub unserved: VecDeque<MultiPublish>,
     pub credentials: CredentialTable,
+    pub senders: KnownSenders,
     peer_finished: bool,
     /// The reader may hold whole frames.
     has_unread: bool,
