@@ -1,7 +1,9 @@
 //! Runs (kinds 0x4615 and 0x4617), in which the small publishes of one turn travel to their owner together.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use felix_uring::auth::LEEWAY_S;
 use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};
 use felix_uring::ids::{CorrelationId, Generation};
 use felix_uring::wire::client::PublishOutcome;
@@ -17,8 +19,9 @@ use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
-use crate::support::client::{blob, call, publish_frame, Client};
+use crate::support::client::{blob, call, publish_frame, refusal, Client};
 use crate::support::dialler::{frame, PeerClient, PeerStream};
+use crate::support::now_s;
 
 /// A further stream that the first broker leads.
 const WIDE: &str = "wide";
@@ -300,6 +303,75 @@ async fn the_entries_of_a_shared_run_share_an_append_and_keep_their_own_tokens()
         let record = &read["records"][offset];
         assert_eq!(record["publisher"], stored[offset / 2], "{read}");
         assert_eq!(record["payload"], blob(stored[offset / 2]));
+    }
+}
+
+/// Publishes under handle 0, and returns whether that was stored. `token` is sent only the first time.
+async fn is_stored(stream: &mut PeerStream, name: &str, token: Option<&str>) -> bool {
+    let run = Run {
+        correlation: CorrelationId(1),
+        tenant: Text::shortened(TENANT),
+        handle: 0,
+        credential: token.map(|token| Credential::new(token).unwrap()),
+        sections: vec![RunSection {
+            namespace: Text::shortened(NAMESPACE),
+            stream: Text::shortened(name),
+            entries: vec![RunEntry {
+                id: 0,
+                shard: 0,
+                generation: Generation(1),
+                payloads: Payloads::from_slices(["record"]).unwrap(),
+            }],
+        }],
+    };
+    let outcomes = outcomes_of_run(stream, &run).await;
+    matches!(outcomes[&0], EntryOutcome::Stored { .. })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_a_token_has_permitted_holds_for_no_other_stream_or_token_and_ends_with_it() {
+    const LIFE_S: u64 = 8;
+    let brokers = brokers();
+    let peer = PeerClient::connect(&brokers, 1, 0).await;
+    let mut stream = peer.greeted("node-2").await;
+    let only = |name: &str| {
+        let permission = format!("stream.publish:stream:{TENANT}/{NAMESPACE}/{name}");
+        brokers.token_of(|claims| claims.perms = vec![permission])
+    };
+    assert!(is_stored(&mut stream, FIRST, Some(&only(FIRST))).await);
+    assert!(!is_stored(&mut stream, WIDE, None).await);
+    assert!(is_stored(&mut stream, FIRST, None).await);
+    assert!(!is_stored(&mut stream, FIRST, Some(&only(WIDE))).await);
+
+    let thief = brokers.token_of(|claims| claims.sub = "thief".into());
+    assert!(is_stored(&mut stream, FIRST, Some(&thief)).await);
+    let issued_before = now_s() as i64 + 1;
+    brokers.edit_catalog(|catalog| {
+        let revoked = vec![toml::toml! { sub = "thief" issued_before = issued_before }];
+        let tenant = catalog["tenant"][0].as_table_mut().unwrap();
+        tenant.insert("revoked".into(), revoked.into());
+    });
+    brokers.wait_log(0, "tokens of \"thief\" issued before");
+    brokers.wait_fresh_status(0).await;
+    assert!(!is_stored(&mut stream, FIRST, None).await);
+
+    let expiring = brokers.token_of(|claims| claims.exp = now_s() + LIFE_S - LEEWAY_S);
+    assert!(is_stored(&mut stream, FIRST, Some(&expiring)).await);
+    tokio::time::sleep(Duration::from_secs(LIFE_S + 2)).await;
+    assert!(!is_stored(&mut stream, FIRST, None).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_may_publish_to_one_stream_may_not_to_the_next() {
+    let brokers = brokers();
+    let permission = format!("stream.publish:stream:{TENANT}/{NAMESPACE}/{FIRST}");
+    let token = brokers.token_of(|claims| claims.perms = vec![permission]);
+    let client = Client::connect(&brokers, 0).await;
+    let mut stream = client.stream(&token).await;
+    for name in [WIDE, WIDE, "missing"] {
+        stream.must_publish(FIRST, "allowed").await;
+        let (code, _) = refusal(stream.publish(name, "not allowed").await);
+        assert_eq!(code, "forbidden", "{name}");
     }
 }
 
