@@ -150,7 +150,7 @@ pub const SETTINGS: &[Setting] = &[
     setting(BROKER, "data-dir", Path, Required("/var/lib/felix-uring"),
         "Directory of the logs, on a local file system; repeat it for several disks"),
     setting(BROKER, "default-data-dir", Path, Unset,
-        "Directory that is used if data-dir is not set; the service unit passes it. If it holds logs and data-dir leaves it out, the broker does not start"),
+        "Directory that is used if data-dir is not set; the service unit passes it. The broker refuses to start if this directory contains logs but is not listed in data-dir"),
     setting(BROKER, "catalog", Path, Required("/etc/felix-uring/catalog.toml"),
         "File that names nodes, tenants, streams and caches; or etcd://HOST:PORT,HOST:PORT/PREFIX (etcds:// with TLS)"),
     setting(BROKER, "if-copied", Choice(&["refuse", "detach", "rejoin"]), Default("refuse"),
