@@ -235,7 +235,7 @@ metrics! {
         gauge subscriptions_waiting "subscriptions_waiting" "Subscriptions that have records to deliver and wait for room in their client's send queue.";
         gauge replays_waiting "replays_waiting" "Subscriptions that lag, and whose next batch waits for its turn on their core.";
         gauge client_queued_bytes "client_queued_bytes" "Bytes queued for clients and peers that QUIC has not yet accepted for sending.";
-        gauge client_buffered_bytes "client_buffered_bytes" "Bytes of partly received client frames.";
+        gauge client_buffered_bytes "client_buffered_bytes" "Bytes of partly received client frames, and those reserved for their rest.";
         counter subscriptions_opened "subscriptions_opened_total" "Subscriptions accepted.";
         family subscriptions_ended(SubscriberEnd) "subscriptions_ended_total" "Subscriptions that ended.";
         counter delivered_records "delivered_records_total" "Records written to subscribers.";
