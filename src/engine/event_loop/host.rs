@@ -390,8 +390,6 @@ pub trait Storage {
 pub trait Mesh {
     /// Returns the message when the queue to that core is full.
     fn try_send(&mut self, to: usize, message: CoreMessage) -> Result<(), CoreMessage>;
-    /// Whether that core has yet to take a message of this one.
-    fn has_untaken(&self, to: usize) -> bool;
     /// Passes on at most `max` messages, each with its sender, and counts them.
     fn drain(&mut self, max: usize, each: impl FnMut(usize, CoreMessage)) -> usize;
     /// Wakes the cores that were sent something.

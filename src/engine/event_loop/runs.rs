@@ -31,7 +31,7 @@ impl<H: Host> EventLoop<H> {
         if self.forwards.has_open_runs() || self.cx.has_open_runs() {
             self.forwards
                 .send_runs(&mut self.cx, &mut self.links, &mut self.leader);
-            self.cx.send_due_runs();
+            self.cx.send_open_runs();
             self.dispatch();
         }
     }

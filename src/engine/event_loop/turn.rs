@@ -196,7 +196,7 @@ impl<H: Host> EventLoop<H> {
             || self.clients.subscriptions().has_work(&self.cx)
             || self.clients.has_access_work(&self.cx)
             || self.cx.has_backlog()
-            || self.cx.has_due_open_runs()
+            || self.cx.has_open_runs()
             || self.forwards.has_open_runs()
             || self.caches.is_compaction_due()
             || self.links.has_work()
@@ -264,7 +264,6 @@ impl<H: Host> EventLoop<H> {
         let due = due.map(|at| self.cx.started + Duration::from_micros(at.as_micros()));
         let review = (self.cx.stop.has_begun()).then(|| self.cx.now + super::stop::REVIEW_PERIOD);
         let deadlines = due.into_iter().chain(self.cx.next_resume()).chain(review);
-        let deadlines = deadlines.chain(self.cx.open_runs_deadline());
         deadlines.fold(self.housekeep_at.min(self.sweep.due_at()), Instant::min)
     }
 

@@ -328,10 +328,6 @@ impl Mesh for Lanes {
         self.0.try_queue(to, message).map_err(|full| full.value)
     }
 
-    fn has_untaken(&self, to: usize) -> bool {
-        self.0.depth_to(to) > 0
-    }
-
     fn drain(&mut self, max: usize, each: impl FnMut(usize, LaneMsg)) -> usize {
         self.0.drain(max, each)
     }

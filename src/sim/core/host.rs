@@ -51,7 +51,6 @@ pub(super) struct Io {
     pub messages: VecDeque<(usize, LaneMsg)>,
     /// Free slots in the queue to each core.
     pub room: Vec<usize>,
-    pub lane_capacity: usize,
     pub events: VecDeque<PumpEvent>,
     /// The number that the network gives to its next connection.
     pub next_conn: u32,
@@ -239,11 +238,6 @@ impl Mesh for SimHost {
         self.io.borrow_mut().room[to] -= 1;
         self.after_turn(move |core, env| core.send_to_core(env, to, message));
         Ok(())
-    }
-
-    fn has_untaken(&self, to: usize) -> bool {
-        let io = self.io.borrow();
-        io.room[to] < io.lane_capacity
     }
 
     fn drain(&mut self, max: usize, mut each: impl FnMut(usize, LaneMsg)) -> usize {

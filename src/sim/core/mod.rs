@@ -230,7 +230,6 @@ impl Core {
             false => HEALED_QUEUE_CAPACITY,
         };
         let room = |to| capacity - env.lane_load.get(&(node, core, to)).unwrap_or(&0);
-        io.lane_capacity = capacity;
         io.room = (0..self.cores).map(room).collect();
         self.journal.set_time(env.now_us);
         self.journal.set_full(env.disk_is_full[node]);

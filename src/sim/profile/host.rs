@@ -168,10 +168,6 @@ impl Mesh for ProfileHost {
         Ok(())
     }
 
-    fn has_untaken(&self, to: usize) -> bool {
-        self.io.borrow().sent.iter().any(|(core, _)| *core == to)
-    }
-
     fn drain(&mut self, max: usize, mut each: impl FnMut(usize, LaneMsg)) -> usize {
         let received = &mut self.io.borrow_mut().received;
         let count = received.len().min(max);

@@ -1,11 +1,10 @@
 //! Gathers the batches of a turn, from all connections, into [runs](super::runs) for the cores of this broker.
 //!
 //! Small batches for one shard join one entry, and so share an append. A run leaves when it is full, when the turn has read
-//! its input, or before another request to its core, which must not overtake it. While many clients write, a run whose core
-//! has not taken the previous message stays open a little longer: sending it would only lengthen that core's queue.
+//! its input, or before another request to its core, which must not overtake it. Nothing waits for a later turn.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use felix_uring_protocol::auth::Grant;
 use felix_uring_protocol::catalog::ShardRoute;
@@ -20,11 +19,8 @@ use super::{
     push_growing, ClientBatch, Context, Entry, Failure, Publishers, Run, RunReply, Slots, Waiter,
     FULL_RUN_BYTES,
 };
-use crate::event_loop::host::{Host, Mesh};
+use crate::event_loop::host::Host;
 
-/// How long a run may stay open for a busy core. Nothing tells this core when that one is ready, so this is also the
-/// longest that a run waits in vain.
-const MAX_HOLD: Duration = Duration::from_micros(200);
 /// Bounds the search for a batch's run when many tenants write at once.
 const MAX_OPEN_RUNS: usize = 128;
 const BUCKETS: usize = 256;
@@ -120,7 +116,6 @@ struct RunKey {
 
 struct OpenRun {
     key: RunKey,
-    opened_at: Instant,
     bytes: usize,
     entries: Vec<OpenEntry>,
     /// In the order of their arrival, so that those of one connection lie together.
@@ -190,7 +185,7 @@ struct SentRun {
 #[derive(Default)]
 pub(super) struct Gathering {
     /// Oldest first, with at most one for each key.
-    open: Vec<OpenRun>,
+    open: VecDeque<OpenRun>,
     sent: Slots<SentRun>,
     /// The memory of a closed run's entries, for the next run.
     spare_entries: Vec<OpenEntry>,
@@ -227,9 +222,8 @@ impl<H: Host> Context<H> {
         if self.gathering.open.len() == MAX_OPEN_RUNS {
             self.send_run(0);
         }
-        self.gathering.open.push(OpenRun {
+        self.gathering.open.push_back(OpenRun {
             key,
-            opened_at: self.now,
             bytes: 0,
             entries: std::mem::take(&mut self.gathering.spare_entries),
             members: Vec::new(),
@@ -239,7 +233,7 @@ impl<H: Host> Context<H> {
     }
 
     fn send_run(&mut self, index: usize) {
-        let mut open = self.gathering.open.remove(index);
+        let mut open = self.gathering.open.remove(index).expect("the run is open");
         let entries = Vec::from_iter(open.entries.drain(..).map(OpenEntry::close));
         self.gathering.spare_entries = open.entries;
         let token = self.gathering.sent.insert(SentRun {
@@ -251,42 +245,22 @@ impl<H: Host> Context<H> {
         self.queue_request(open.key.core, request, Waiter::Run(token));
     }
 
-    fn send_runs_if(&mut self, is_due: impl Fn(&Self, &OpenRun) -> bool) {
-        let mut index = 0;
-        while let Some(run) = self.gathering.open.get(index) {
-            if is_due(self, run) {
-                self.send_run(index);
-            } else {
-                index += 1;
-            }
+    pub(crate) fn send_open_runs(&mut self) {
+        while self.has_open_runs() {
+            self.send_run(0);
         }
-    }
-
-    /// Sends the open runs, but for those that wait for a busy core.
-    #[inline]
-    pub(crate) fn send_due_runs(&mut self) {
-        self.send_runs_if(Self::is_due);
     }
 
     #[inline]
     pub(super) fn send_runs_to(&mut self, core: u16) {
-        self.send_runs_if(|_, run| run.key.core == core);
-    }
-
-    fn is_due(&self, run: &OpenRun) -> bool {
-        !self.has_many_writers()
-            || run.key.core == self.index
-            || self.now >= run.opened_at + MAX_HOLD
-            || !self.port.has_untaken(run.key.core.into())
-    }
-
-    pub(crate) fn has_due_open_runs(&self) -> bool {
-        self.gathering.open.iter().any(|run| self.is_due(run))
-    }
-
-    /// When the oldest open run is sent at the latest.
-    pub(crate) fn open_runs_deadline(&self) -> Option<Instant> {
-        Some(self.gathering.open.first()?.opened_at + MAX_HOLD)
+        while let Some(index) = self
+            .gathering
+            .open
+            .iter()
+            .position(|run| run.key.core == core)
+        {
+            self.send_run(index);
+        }
     }
 
     pub(crate) fn has_open_runs(&self) -> bool {

@@ -37,11 +37,6 @@ impl<H: Host> Context<H> {
         }
     }
 
-    /// Whether many clients write to this broker, directly or through others.
-    pub(super) fn has_many_writers(&self) -> bool {
-        self.writers.are_many
-    }
-
     /// What runs tell other brokers. It leaves out what they have told this one, which would echo without end.
     pub(crate) fn has_many_own_writers(&self) -> bool {
         self.settings.writers.has_many_own(self.writers.period)
