@@ -199,7 +199,7 @@ impl Default for Limits {
             peer_replication_bytes: felix_uring_protocol::limits::PEER_REPLICATION_BYTES,
             multi_publish_from: 8,
             first_window_bytes: 2 << 20,
-            few_clients: 24,
+            few_clients: 64,
         }
     }
 }

@@ -13,7 +13,7 @@ const PERIOD_US: u64 = 10_000;
 /// The low bits of [`WriterCount::tally`], which hold the count.
 const COUNT_BITS: u32 = 16;
 
-/// The count of a broker's writing connections. Its cores write to it a few dozen times in a period, whatever the load.
+/// The count of a broker's writing connections. Its cores write to it about a hundred times in a period, whatever the load.
 #[derive(Debug, Default)]
 pub struct WriterCount {
     /// The start of period 1.

@@ -252,7 +252,12 @@ impl Cluster {
     }
 
     pub(super) fn step(&mut self, input: Input, turn: Turn) {
-        self.clock.set(self.clock.get() + STEP_US);
+        self.step_of(STEP_US, input, turn);
+    }
+
+    /// A step that takes so many microseconds.
+    pub(super) fn step_of(&mut self, us: u64, input: Input, turn: Turn) {
+        self.clock.set(self.clock.get() + us);
         if matches!(input, Input::Frames | Input::Both) {
             for ((to, stream), bytes) in std::mem::take(&mut self.to_brokers) {
                 let mut io = self.brokers[to.node].cores[to.core].host.io.borrow_mut();

@@ -34,14 +34,16 @@ fn commits(cluster: &Cluster) -> u64 {
 
 /// The commits of all brokers for each record, while the clients take turns to send 500,000 records a second.
 fn commits_for_each_record(scene: &Scene) -> f64 {
-    const STEPS: usize = 200;
-    const RECORDS_PER_STEP: usize = 50;
+    const STEPS: usize = 500;
+    /// About the time of a commit on a fast disk, and of a packet to the next rack.
+    const STEP_US: u64 = 40;
+    const RECORDS_PER_STEP: usize = 20;
     let (mut cluster, mut clients) = warmed_up(scene);
     let before = commits(&cluster);
     for record in 1..=STEPS * RECORDS_PER_STEP {
         clients.publish_one(&mut cluster, record % scene.connections);
         if record % RECORDS_PER_STEP == 0 {
-            cluster.step(Input::Both, EventLoop::turn);
+            cluster.step_of(STEP_US, Input::Both, EventLoop::turn);
         }
     }
     finish_round(&mut cluster, &mut clients, EventLoop::turn);
@@ -55,8 +57,8 @@ fn many_cores_do_not_multiply_the_commits() {
         ..MANY_CORES
     });
     let shared = commits_for_each_record(&MANY_CORES);
-    assert!(unshared > 0.6, "the load is too high to tell: {unshared}");
-    assert!(shared < 0.4, "{shared} commits for each record");
+    assert!(unshared > 1.0, "the load is too high to tell: {unshared}");
+    assert!(shared < 0.45, "{shared} commits for each record");
 }
 
 /// Publishes in every step, as only a far faster client could. Returns how many publishes each step has acknowledged.
@@ -76,8 +78,8 @@ fn only_the_writes_of_many_clients_wait_for_each_other() {
     for (connections, cores, may_wait) in [
         (1, 16, false),
         (16, 16, false),
-        (16, 4, false),
-        (32, 4, true),
+        (64, 4, false),
+        (65, 4, true),
     ] {
         let scene = Scene {
             connections,
