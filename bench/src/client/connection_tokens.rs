@@ -30,8 +30,18 @@ impl List {
     fn read(path: &Path) -> Result<Self> {
         let modified = modified(path);
         let text = std::fs::read_to_string(path)?;
-        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-        let tokens = Vec::from_iter(lines.map(String::from));
+        let mut tokens = Vec::new();
+        for (number, line) in (1..).zip(text.lines()) {
+            // Files that were joined can have a byte order mark on any line.
+            let token = line.trim_start_matches('\u{feff}').trim();
+            ensure!(
+                !token.contains(char::is_whitespace),
+                "line {number} is no token; write one token on each line, and nothing else"
+            );
+            if !token.is_empty() {
+                tokens.push(token.to_owned());
+            }
+        }
         ensure!(
             !tokens.is_empty(),
             "it is empty; write one token on each line"
@@ -99,13 +109,16 @@ mod tests {
             let at = UNIX_EPOCH + Duration::from_secs(at_s);
             file.as_file().set_modified(at).unwrap();
         };
-        write("a\r\n\n b\n", 1);
+        write("\u{feff}a\r\n\n b\n", 1);
         let tokens = ConnectionTokens::read(file.path(), 3).unwrap();
         let taken = || [0, 1, 2].map(|connection| tokens.of(connection));
         assert_eq!(taken(), ["a", "b", "a"]);
         write("", 2);
         assert_eq!(taken(), ["a", "b", "a"]);
         assert!(ConnectionTokens::read(file.path(), 3).is_err());
+        write("a\n# more tokens\n", 2);
+        let error = ConnectionTokens::read(file.path(), 3).unwrap_err();
+        assert!(format!("{error:#}").contains("line 2 is no token"));
         write("c\nd\ne\n", 3);
         assert_eq!(taken(), ["c", "d", "e"]);
     }
