@@ -14,6 +14,8 @@ use crate::disk::{Journal, LogKey, SimLog};
 #[derive(Debug, Default)]
 pub(crate) struct Promises {
     pub is_on: bool,
+    /// With `group-deferred-acks`, the answer to an ack says nothing about the stored position.
+    pub(crate) defers_group_acks: bool,
     /// Rises with each acknowledged counter add or group position, and each change of a stored log other than an
     /// append. A rise triggers a check of I49.
     pub changes: u64,
@@ -84,6 +86,9 @@ impl Judge {
     /// The broker has answered a group member's ack with success. If the ack advanced the group's position, that
     /// position must now survive a failover.
     pub(crate) fn on_ack_confirmed(&mut self, node: usize, at: GroupAt, offset: u64) {
+        if self.promises.defers_group_acks {
+            return;
+        }
         // An ack of a trimmed record guarantees nothing: the trim, not the ack, may have advanced the group's position.
         if self
             .trimmed

@@ -262,6 +262,7 @@ impl Core {
         if let Some(choices) = &env.other_settings {
             // All brokers get the same.
             settings::draw_others(&mut settings, &mut choices.clone());
+            env.judge.promises.defers_group_acks = settings.defers_group_acks;
             env.judge.count(
                 "starts_with_deferred_acks",
                 settings.defers_group_acks.into(),
