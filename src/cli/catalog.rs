@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use clap::{ArgGroup, Args, Subcommand};
 use felix_uring_protocol::catalog::etcd::import::{spec_of, tenant_of};
-use felix_uring_protocol::catalog::guard::{Grace, Guard, Identity, Limits};
+use felix_uring_protocol::catalog::guard::{kept_groups, Grace, Guard, Identity, Limits};
 use felix_uring_protocol::catalog::layout::Layout;
 use felix_uring_protocol::catalog::pin::pin;
 use felix_uring_protocol::catalog::policy::{format_time, TenantPolicy};
+use felix_uring_protocol::catalog::queue::queue_of;
 use felix_uring_protocol::catalog::transition::{faults, shard_fault};
 use felix_uring_protocol::catalog::{Catalog, CatalogErrors, CatalogFile, Consistency};
 use felix_uring_protocol::machines::MonoTime;
@@ -18,6 +19,7 @@ use felix_uring_server::lifecycle::disks::Disks;
 use felix_uring_server::lifecycle::identity::{files, inspect};
 
 use super::exit::{output_error, CommandError, Exit};
+use super::manage::queue::released_groups;
 use super::manage::retention::{deletions, limits_of};
 use super::manage::{access, describe_quotas};
 use super::owner::ActingAs;
@@ -153,7 +155,16 @@ impl InForce {
                 Self::File(_) => declared.get(&title).copied(),
                 Self::Directory(identity) => identity.retention_of(&title),
             };
-            for line in deletions(old.unwrap_or(new), new, Limits::default()) {
+            let first = stream.shard_id(0);
+            let kept = match self {
+                Self::File(old) => Some(&queue_of(old, &first).keep_for),
+                Self::Directory(identity) => kept_groups(identity, &title),
+            };
+            let mut warnings = deletions(old.unwrap_or(new), new, Limits::default());
+            if let Some(kept) = kept {
+                warnings.extend(released_groups(kept, &queue_of(next, &first).keep_for));
+            }
+            for line in warnings {
                 lines.push(format!("{title}: {line}"));
             }
         }
@@ -237,6 +248,7 @@ fn show(catalog: &Catalog, lines: &mut Vec<String>) {
                 .age
                 .map(|age| format!("retention {} s", age.as_secs())),
         );
+        facts.extend(queue_of(catalog, &spec.shard_id(0)).describe());
         lines.push(format!("{}: {}", spec.title(), facts.join(", ")));
         let fewest = spec.assignments.iter().map(|it| it.replicas.len()).min();
         let risk = risk(fewest.unwrap_or(1), spec.consistency, false);

@@ -11,11 +11,13 @@ use felix_uring_protocol::catalog::etcd::import::{Declarations, Omissions};
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::etcd::values::{ClusterState, Spec, TenantKeys};
 use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::queue::{queue_of_spec, set_queue};
 use felix_uring_protocol::ids::TenantId;
 
 use super::brokers::Admins;
 use super::declare::{expect_room, next_use};
 use super::effects::Effects;
+use super::queue::require_once;
 use super::removal::Remover;
 use super::restore::refuse_restoring;
 use super::session::{expect_state, names, refuse_any, Consent, Plan, Store};
@@ -218,6 +220,7 @@ impl Planner<'_> {
                     plan.expect_within(shown)?;
                     steps.extend(plan.steps);
                 }
+                require_once(&mut steps);
                 Ok(steps)
             })?;
         }
@@ -348,20 +351,21 @@ impl Planner<'_> {
                     first_offset,
                     ..wanted
                 },
-            );
+            )?;
             plan.details.extend(decomposed_note(name));
             return Ok(plan);
         };
         if (old.shards, old.routing) != (wanted.shards, wanted.routing) {
             return refuse(super::shards::fixed_width(view, name));
         }
-        let new = Spec {
+        let mut new = Spec {
             replicas,
             consistency: wanted.consistency,
             retention_bytes: wanted.retention_bytes,
             retention_age_s: wanted.retention_age_s,
             ..Spec::clone(old)
         };
+        set_queue(&mut new, &queue_of_spec(&wanted));
         // Steps apply one by one, so a plan that is made again may find only the shards left to change.
         if new == **old && outdated.get().is_none() {
             return Ok(Plan::empty(note.unwrap_or_default()));
@@ -419,7 +423,7 @@ fn decomposed_note(name: &Name) -> Option<String> {
         .then(|| note.to_owned())
 }
 
-/// What a file can change, under its keys.
+/// What a file can change besides the queue settings, under its keys.
 fn settings(spec: &Spec) -> [(&'static str, String); 4] {
     let limit = |limit: Option<u64>, unit| match limit {
         Some(limit) => format!("{limit}{unit}"),

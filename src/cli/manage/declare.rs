@@ -10,6 +10,7 @@ use felix_uring_protocol::catalog::etcd::values::{
     Cluster, ClusterState, Id, Spec, Unknown, MAX_SHARDS,
 };
 use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::queue::queue_of_spec;
 use felix_uring_protocol::catalog::{self, Consistency};
 use felix_uring_protocol::ids::{Generation, ShardKind, TenantId};
 use felix_uring_protocol::limits::MAX_RETENTION_BYTES;
@@ -19,6 +20,7 @@ use felix_uring_protocol::wire::routing::Routing;
 use super::brokers::Admins;
 use super::effects::Effects;
 use super::nesting::refuse_nested;
+use super::queue::QueueFlags;
 use super::restore::refuse_restoring;
 use super::session::{expect_state, seconds, size_up_to, Consent, Plan};
 use super::sharded::{change, create, pending, Outdated};
@@ -68,7 +70,7 @@ pub(super) fn subject(text: &str) -> std::result::Result<Subject, &'static str> 
     }
 }
 
-fn one_of<T: Copy + Send + Sync + 'static>(
+pub(super) fn one_of<T: Copy + Send + Sync + 'static>(
     [first, second]: [(&'static str, T); 2],
 ) -> impl TypedValueParser<Value = T> {
     PossibleValuesParser::new([first.0, second.0]).map(move |word| {
@@ -131,6 +133,8 @@ struct Sharding {
     /// How long a stream keeps records at least; 0s is for ever
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     retention_age: Option<u64>,
+    #[command(flatten)]
+    queue: QueueFlags,
 }
 
 #[derive(Debug, Args)]
@@ -148,7 +152,7 @@ impl Declaration {
     fn tenant(&self, view: &View, id: &TenantId) -> Result<Plan> {
         usage_unless(
             self.sharding == Sharding::default(),
-            "replicas, consistency and retention are for streams and caches",
+            "replicas, consistency and retention are for streams and caches; --keep-for, --max-backlog-bytes and --group-* are for streams",
         )?;
         self.tenant.plan(view, id)
     }
@@ -165,16 +169,22 @@ impl Declaration {
             name.kind == ShardKind::Stream || is_plain,
             "retention and routing are for streams",
         )?;
+        usage_unless(
+            name.kind == ShardKind::Stream || given.queue.is_empty(),
+            "--keep-for, --max-backlog-bytes and --group-* are for streams",
+        )?;
         let brokers = view.nodes.len();
         usage_unless(usize::from(given.replicas.unwrap_or(0)) <= brokers, format!("more replicas than the {brokers} brokers that have joined; start more brokers first"))?;
-        Ok(Spec {
+        let mut spec = Spec {
             replicas: given.replicas.unwrap_or(spec.replicas),
             consistency: given.consistency.unwrap_or(spec.consistency),
             all_in_sync: given.in_sync.unwrap_or(spec.all_in_sync),
             retention_bytes: given.retention_bytes.or(spec.retention_bytes),
             retention_age_s: given.retention_age.or(spec.retention_age_s),
             ..spec
-        })
+        };
+        given.queue.apply_to(&mut spec)?;
+        Ok(spec)
     }
 
     fn pending(&self, view: &View) -> usize {
@@ -240,8 +250,10 @@ impl Create {
                 ),
             )?;
             let spec = self.spec(view, name, (old.first_generation, old.first_offset))?;
+            let has_same_queue = queue_of_spec(&spec) == queue_of_spec(old);
             let unknown = old.unknown.clone();
-            return unchanged(Spec { unknown, ..spec } == **old, &name.to_string());
+            let is_alike = has_same_queue && Spec { unknown, ..spec } == **old;
+            return unchanged(is_alike, &name.to_string());
         }
         let tenant = Key::Tenant(name.tenant.clone());
         usage_unless(
@@ -250,7 +262,7 @@ impl Create {
         )?;
         expect_room(view, self.shards)?;
         let spec = self.spec(view, name, next_use(view, name)?)?;
-        let mut plan = create(view, name, &spec);
+        let mut plan = create(view, name, &spec)?;
         if view.is_kept(name) {
             plan.steps[0].changes.extend(view.end_grace(name).changes);
             plan.is_final = true;

@@ -9,6 +9,7 @@ use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::etcd::values::TenantKeys;
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::policy::format_time;
+use felix_uring_protocol::catalog::queue::queue_of_spec;
 use felix_uring_protocol::ids::ShardKind;
 use serde_json::{json, Value};
 
@@ -58,6 +59,7 @@ impl List {
             json["issuer_options"] = json!(tenant.trust_options());
         }
         let (mut declared, mut rows) = (Vec::new(), Vec::new());
+        let mut queue_rows = Vec::new();
         for (name, spec) in &view.specs {
             let is_heard = |node| sizes.capacities.contains_key(node);
             let shards = view.shards_of(name).map(|(id, state)| {
@@ -71,6 +73,12 @@ impl List {
                 "retention_age_s": spec.retention_age_s, "stored_bytes": bytes,
                 "restoring": view.restoring(name).is_some(),
             });
+            let queue = queue_of_spec(spec);
+            if !queue.is_default() {
+                row["queue"] = json!(queue);
+                let settings = queue.describe().join("; ");
+                queue_rows.push(json!({ "queue": name.to_string(), "settings": settings }));
+            }
             declared.push(row.clone());
             row["size"] = bytes.map(|it| ByteSize(it).to_string()).into();
             if name.kind == ShardKind::Stream {
@@ -90,6 +98,9 @@ impl List {
             table(&["tenant", "key_ids", "access", "quotas"], &tenant_rows),
             table(&columns, &rows),
         ];
+        if !queue_rows.is_empty() {
+            text.push(table(&["queue", "settings"], &queue_rows));
+        }
         text.extend(describe_dormant(&view));
         let removed = kept_until(&view)
             .map(|(name, time)| json!({ "name": name.to_string(), "kept_until": time }));

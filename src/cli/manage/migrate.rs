@@ -11,6 +11,7 @@ use felix_uring_protocol::catalog::etcd::store::Step;
 use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Id, MAX_SHARDS};
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::etcd::{export, import};
+use felix_uring_protocol::catalog::queue::{has_queues, WORK_QUEUES};
 use felix_uring_protocol::catalog::{Catalog, CatalogFile};
 use felix_uring_protocol::ids::NodeId;
 use felix_uring_server::admin::health::items;
@@ -113,6 +114,9 @@ impl Import {
             ClusterState::Importing,
         );
         cluster.set_restricted(catalog.policies().any(|(_, it)| it.is_restrictive()));
+        if has_queues(&catalog) {
+            cluster.needs.push(WORK_QUEUES.to_owned());
+        }
         if let Some(earlier) = &view.cluster {
             if view.is_running() || !view.live.is_empty() || earlier.name != cluster.name {
                 return Err(CommandError::usage(
@@ -156,7 +160,9 @@ fn other_policies(catalog: &Catalog, answers: &[Value]) -> Vec<String> {
             ));
         }
         if answer["digests"]["retention"] != expected.retention {
-            faults.push(format!("{node} has another retention in force"));
+            faults.push(format!(
+                "{node} has another retention in force, or other queue settings"
+            ));
         }
     }
     faults

@@ -12,6 +12,7 @@ mod migrate;
 mod moves;
 mod nesting;
 mod promote;
+pub(crate) mod queue;
 mod recover;
 mod removal;
 pub(crate) mod restore;

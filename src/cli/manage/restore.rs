@@ -7,20 +7,21 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::etcd::dormant::{Restore, RestoreTarget, RESTORES};
+use felix_uring_protocol::catalog::etcd::dormant::{require_all, Restore, RestoreTarget, RESTORES};
 use felix_uring_protocol::catalog::etcd::key::{Key, Name};
 use felix_uring_protocol::catalog::etcd::placement::Placer;
 use felix_uring_protocol::catalog::etcd::shard::{min_in_sync, ShardState};
 use felix_uring_protocol::catalog::etcd::store::Step;
 use felix_uring_protocol::catalog::etcd::values::{ClusterState, Spec, TenantKeys};
 use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
+use felix_uring_protocol::catalog::queue::{queue_of_spec, WORK_QUEUES};
 use felix_uring_protocol::catalog::Consistency;
 use felix_uring_protocol::ids::{Generation, NodeId, TenantId};
 use felix_uring_server::etcd;
 
 use super::declare::{expect_room, next_use};
 use super::session::{cluster_of, expect_state, refuse_any, Store};
-use super::{tenant, Result};
+use super::{queue, tenant, Result};
 use crate::exit::{CommandError, Exit};
 
 /// How long brokers get to confirm an earlier removal of the name.
@@ -118,14 +119,18 @@ impl EtcdCatalog {
         let mut reservations = Vec::new();
         self.store.apply(|view| {
             let mut steps = Vec::new();
+            let mut features = vec![RESTORES];
             reservations = Vec::from_iter(names.iter().map(|it| {
                 let (step, reservation) = self.reservation(view, it)?;
                 steps.push(step);
+                if !queue_of_spec(it.spec).is_default() {
+                    features.push(WORK_QUEUES);
+                }
                 Ok(reservation)
             }));
             // A transaction may write a key only once.
             if let Some(first) = steps.first_mut() {
-                first.changes.extend(view.require(RESTORES));
+                first.changes.extend(require_all(view, &features));
             }
             Ok(steps)
         })?;
@@ -285,6 +290,9 @@ fn check(view: &View, name: &Name, spec: &Spec, id: &str) -> Result<State> {
         "these brokers run a release that cannot restore; upgrade or stop them first:",
         &Vec::from_iter(older.map(NodeId::to_string)),
     )?;
+    if !queue_of_spec(spec).is_default() {
+        queue::refuse_older_brokers(view)?;
+    }
     let needed = match spec.consistency {
         Consistency::Quorum => min_in_sync(spec.replicas.into()) + 1,
         Consistency::Leader => 1,

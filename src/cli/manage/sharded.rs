@@ -8,11 +8,13 @@ use felix_uring_protocol::catalog::etcd::shard::{Goal, ShardState};
 use felix_uring_protocol::catalog::etcd::store::Step;
 use felix_uring_protocol::catalog::etcd::values::Spec;
 use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_protocol::catalog::queue::{group_warning, queue_of_spec};
 use felix_uring_protocol::catalog::Consistency;
 use felix_uring_protocol::ids::{Generation, ShardId};
 
 use super::effects::Effects;
 use super::moves::{aim, is_moving};
+use super::queue::{released_groups, requirement};
 use super::restore::refuse_restoring;
 use super::retention::{deletions, limits_of};
 use super::session::Plan;
@@ -34,19 +36,28 @@ fn describe(spec: &Spec) -> String {
     )
 }
 
-fn plan_of(verb: &str, name: &Name, spec: &Spec, step: Step) -> Plan {
+fn plan_of(view: &View, name: &Name, spec: &Spec, mut step: Step) -> Result<Plan> {
+    let old = view.specs.get(name).map(|old| &**old);
+    step.changes.extend(requirement(view, old, spec)?);
+    let verb = if old.is_some() { "change" } else { "create" };
     let mut plan = Plan::new(format!("{verb} {name} ({})", describe(spec)), vec![step]);
     plan.details
         .extend(risk(spec.replicas.into(), spec.consistency, true));
-    plan
+    let before = old.map(queue_of_spec).unwrap_or_default();
+    let queue = queue_of_spec(spec);
+    plan.details.extend(queue.changes_since(&before));
+    let added = queue.keep_for.difference(&before.keep_for);
+    plan.details
+        .extend(added.filter_map(|group| group_warning(group)));
+    Ok(plan)
 }
 
-pub(super) fn create(view: &View, name: &Name, spec: &Spec) -> Plan {
+pub(super) fn create(view: &View, name: &Name, spec: &Spec) -> Result<Plan> {
     let (tenant, gone) = (Key::Tenant(name.tenant.clone()), Key::Gone(name.clone()));
     let step = Step::put(&Key::Spec(name.clone()), 0, spec)
         .if_unchanged(&tenant, view.revision_of(&tenant))
         .if_unchanged(&gone, view.revision_of(&gone));
-    let mut plan = plan_of("create", name, spec, step);
+    let mut plan = plan_of(view, name, spec, step)?;
     if spec.first_offset >= INEXACT_SOON {
         plan.details.push(format!(
             "this name was used so often that its offsets begin at {}; jq 1.6 and JavaScript misread numbers \
@@ -54,7 +65,7 @@ pub(super) fn create(view: &View, name: &Name, spec: &Spec) -> Plan {
             spec.first_offset
         ));
     }
-    plan
+    Ok(plan)
 }
 
 /// Shards with more than `replicas` replicas lose the others.
@@ -69,7 +80,7 @@ pub(super) fn change(
     refuse_restoring(view, name)?;
     let old = &view.specs[name];
     let step = Step::put(&Key::Spec(name.clone()), old.revision, spec);
-    let mut plan = plan_of("change", name, spec, step);
+    let mut plan = plan_of(view, name, spec, step)?;
     let is_quorum = spec.consistency == Consistency::Quorum;
     let alone = view
         .shards_of(name)
@@ -144,16 +155,19 @@ fn widened(state: &ShardState, count: usize) -> Option<Goal> {
     Some(goal)
 }
 
-/// Adds what a change of retention deletes, and who has yet to read the stream.
+/// Adds what a change of retention or `keep_for` deletes, and who has yet to read the stream.
 fn note_deletions(plan: &mut Plan, view: &View, name: &Name, spec: &Spec, effects: &Effects) {
     let old = limits_of(&view.specs[name]);
     let new = limits_of(spec);
-    if old == new {
-        return;
+    let mut warnings = released_groups(
+        &queue_of_spec(&view.specs[name]).keep_for,
+        &queue_of_spec(spec).keep_for,
+    );
+    if old != new {
+        warnings.extend(deletions(old, new, effects.default_retention(view)));
     }
-    let deletions = deletions(old, new, effects.default_retention(view));
-    if !deletions.is_empty() {
-        plan.warn(deletions);
+    if !warnings.is_empty() {
+        plan.warn(warnings);
         plan.details.push(effects.logs(view).contents(view, name));
         plan.details.extend(effects.readers(view, name));
         plan.password = Some(name.to_string());

@@ -11,6 +11,7 @@ use super::digest;
 use crate::catalog::etcd::import::{spec_of, tenant_keys};
 use crate::catalog::etcd::values::PublicKey;
 use crate::catalog::issuer_options::TrustOptions;
+use crate::catalog::queue::queue_of;
 use crate::catalog::{Catalog, TenantPolicy};
 
 pub trait Inquiry: Serialize + DeserializeOwned {
@@ -106,6 +107,12 @@ impl CatalogDigests {
             let spec = spec_of(stream);
             let limits = json!([stream.title(), spec.retention_bytes, spec.retention_age_s]);
             digests.retention ^= digest(&[limits.to_string().as_bytes()]);
+            // Without queue settings, the digest is the one that older brokers report.
+            let queue = queue_of(catalog, &stream.shard_id(0));
+            if !queue.is_default() {
+                let settings = json!([stream.title(), queue]);
+                digests.retention ^= digest(&[settings.to_string().as_bytes()]);
+            }
         }
         digests
     }

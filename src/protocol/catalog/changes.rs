@@ -5,6 +5,7 @@ use std::fmt::Debug;
 
 use super::model::{Assignment, Catalog, ShardedSpec, Tenant, TenantKey};
 use super::policy::{format_time, TenantPolicy};
+use super::queue::queue_of;
 
 /// Returns one line for each difference. Tenants' keys and policies come first, as only the first lines are logged.
 #[doc(hidden)]
@@ -104,11 +105,14 @@ fn sharded_changes(old: &Catalog, new: &Catalog, lines: &mut Vec<String>) {
             true => Some(&old.sharded()[at]),
             false => unmatched.remove(&name(is)),
         };
+        let first = is.shard_id(0);
+        let queue_changes = queue_of(new, &first).changes_since(queue_of(old, &first));
         let Some(was) = was else {
             let (title, shards, replicas) = (is.title(), is.shards(), is.replicas);
             lines.push(format!(
                 "{title}: added, with {shards} shards of {replicas} replicas"
             ));
+            lines.extend(queue_changes.iter().map(|line| format!("{title}: {line}")));
             continue;
         };
         let settings = [
@@ -121,7 +125,7 @@ fn sharded_changes(old: &Catalog, new: &Catalog, lines: &mut Vec<String>) {
             setting("retention_bytes", was.retention.bytes, is.retention.bytes),
             setting("retention_age", was.retention.age, is.retention.age),
         ];
-        let settings = settings.into_iter().flatten();
+        let settings = settings.into_iter().flatten().chain(queue_changes);
         lines.extend(settings.map(|it| format!("{}: {it}", is.title())));
         let is_new = |(a, b): &(&Assignment, &Assignment)| {
             a.generation != b.generation || a.replicas.len() != b.replicas.len()

@@ -9,6 +9,7 @@ use crate::wire::routing::Routing;
 use super::fault::Faults;
 use super::model::{Assignment, Consistency, ShardedSpec, StreamRetention};
 use super::names::plain;
+use super::queue::{read_queue, QueueSettings};
 use super::section::{Located, Section};
 
 /// Most shards of one stream or cache.
@@ -24,6 +25,7 @@ pub(super) struct Declared {
     pub spec: ShardedSpec,
     pub shards: u32,
     pub generation: Option<u64>,
+    pub queue: QueueSettings,
 }
 
 impl Declared {
@@ -81,11 +83,13 @@ pub(super) fn read_sharded(
     let consistency = choice(faults, "consistency", text, &levels);
     let mut routing = None;
     let mut retention = StreamRetention::default();
+    let mut queue = QueueSettings::default();
     if kind == ShardKind::Stream {
         let text = section.text(faults, "routing");
         let maps = [Routing::Modulo, Routing::JumpHash].map(|it| (it.name(), it));
         routing = choice(faults, "routing", text, &maps);
         retention = read_retention(&mut section, faults);
+        queue = read_queue(&mut section, faults);
         let durable = section.flag(faults, "durable");
         if let Some(found) = durable.filter(|found| !found.value) {
             faults.at(
@@ -113,6 +117,7 @@ pub(super) fn read_sharded(
         spec,
         shards: shards.map_or(1, |found| found.value as u32),
         generation: generation.map(|found| found.value),
+        queue,
     })
 }
 

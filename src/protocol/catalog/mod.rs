@@ -22,6 +22,7 @@ mod parse;
 pub mod pin;
 mod placement;
 pub mod policy;
+pub mod queue;
 mod route_builder;
 mod routes;
 mod section;

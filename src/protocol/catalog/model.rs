@@ -12,6 +12,7 @@ use super::etcd::view::View;
 use super::fault::CatalogError;
 use super::issuer_options::TrustOptions;
 use super::policy::TenantPolicy;
+use super::queue::Queues;
 use super::NameMap;
 use crate::ids::{Generation, Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
 use crate::wire::routing::Routing;
@@ -237,6 +238,7 @@ pub struct Catalog {
     pub(super) policies: NameMap<TenantId, TenantPolicy>,
     pub(super) trust_options: NameMap<TenantId, TrustOptions>,
     pub(super) sharded: Vec<ShardedSpec>,
+    pub(super) queues: Queues,
     pub(super) cluster: Option<String>,
     pub(super) by_hand: ByHandMap,
     /// Shards that their leader must not serve yet. The broker's own safety checks set this, never a catalog file.

@@ -70,10 +70,12 @@ impl Catalog {
         let revoked = self
             .policies()
             .flat_map(|(_, policy)| policy.revoked.keys());
+        let groups = self.queues.values().flat_map(|queue| &queue.keep_for);
         let warnings = tenants
             .chain(others)
             .filter_map(padding_warning)
             .chain(revoked.filter_map(|it| super::policy::subject_warning(it)))
+            .chain(groups.filter_map(|group| super::queue::group_warning(group)))
             .take(MAX_ERRORS);
         warnings.map(|warning| format!("{}: {warning}", self.source().display()))
     }

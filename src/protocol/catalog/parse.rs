@@ -17,6 +17,7 @@ use super::jwks::{decode_x, parse_jwks};
 use super::model::{Catalog, HostPort, NodeIdx, NodeInfo, Tenant, TenantKey};
 use super::names::{named, plain};
 use super::policy::{read_policy, TenantPolicy};
+use super::queue::Queues;
 use super::section::{Located, Section};
 use super::trust::read_trust;
 use super::NameMap;
@@ -137,6 +138,10 @@ fn read_root(
             declared.push(read);
         });
     }
+    let mut queues = Queues::default();
+    for stream in &mut declared {
+        queues.set(&stream.spec.shard_id(0), std::mem::take(&mut stream.queue));
+    }
     let total: u64 = declared.iter().map(|spec| u64::from(spec.shards)).sum();
     let by_hand = read_assignments(document, root, faults, &declared, &names, &node_index);
     let sharded = if total > MAX_SHARDS_IN_ALL {
@@ -162,6 +167,7 @@ fn read_root(
         policies,
         trust_options,
         sharded,
+        queues,
         cluster: cluster.map(|name| name.value.to_owned()),
         by_hand,
         view: None,

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::etcd::key::{Key, Name};
 use super::etcd::store::Revision;
 use super::etcd::view::View;
+use super::queue::queue_of;
 use super::routes::{Entry, RouteTable, ShardRoute, StreamRoute};
 use super::NameMap;
 use super::{Catalog, NodeIdx, ShardedSpec, MAX_SHARDS};
@@ -93,9 +94,15 @@ impl RouteBuilder {
             let revision = catalog
                 .view()
                 .map_or(0, |it| last_write(it, &Name::of(&first)));
-            // A lower retention takes effect after a grace period, without a write.
-            let is_current =
-                |it: &&Arc<Entry>| (it.revision, it.route.retention) == (revision, spec.retention);
+            // A lower retention and the removal of a kept group take effect after a grace period, without a write.
+            let has_same_queue = last.as_ref().is_some_and(|table| {
+                queue_of(table.catalog(), &first) == queue_of(catalog, &first)
+            });
+            let is_current = |entry: &&Arc<Entry>| {
+                has_same_queue
+                    && entry.revision == revision
+                    && entry.route.retention == spec.retention
+            };
             let earlier = last.as_ref().and_then(|it| it.entry(&first));
             if let Some(entry) = earlier.filter(|entry| may_reuse && is_current(entry)) {
                 return Arc::clone(entry);

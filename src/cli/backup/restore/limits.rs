@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use felix_uring_protocol::backup::{DataFile, Footprint, FootprintMeter, ShardRoom};
 use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::queue::queue_of_spec;
 use felix_uring_protocol::ids::{Generation, ShardKind};
 use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::wire::internal::ReplicaLog;
@@ -53,6 +54,10 @@ impl Demands {
             )
         })
     }
+}
+
+fn is_kept_for_groups(item: &Item) -> bool {
+    !queue_of_spec(&item.spec).keep_for.is_empty()
 }
 
 impl Restore<'_> {
@@ -142,7 +147,12 @@ impl Restore<'_> {
             .iter()
             .filter(|it| it.source.kind == ShardKind::Stream)
         {
-            total += item.total();
+            let mut footprint = item.total();
+            if is_kept_for_groups(item) {
+                // Retention may leave any of them.
+                footprint.expired_events = 0;
+            }
+            total += footprint;
             saved += item.backup.names[&item.source].records;
             self.note_retention(item, &mut plan.findings);
             self.note_trimmed(item, &mut plan.findings);
@@ -220,15 +230,18 @@ impl Restore<'_> {
                 ..
             },
         ) = (&item.target, item.total());
+        let is_kept = is_kept_for_groups(item);
         if expired_events > 0 {
             let subject = format!(
                 "{expired_events} of the {events} records of {name} are older than {} s",
                 self.retention_age_s(item)
             );
-            findings.warn(
-                "retention will trim these at once; --retention-age 0s keeps them",
-                subject,
-            );
+            let warning = if is_kept {
+                "retention will trim those of these that the groups of keep_for have finished; --retention-age 0s keeps all"
+            } else {
+                "retention will trim these at once; --retention-age 0s keeps them"
+            };
+            findings.warn(warning, subject);
         }
         let limit = item
             .spec
@@ -246,10 +259,12 @@ impl Restore<'_> {
                 size(largest),
                 size(limit)
             );
-            findings.warn(
-                "retention may trim the oldest records at once; --retention-bytes 0 keeps them",
-                subject,
-            );
+            let warning = if is_kept {
+                "retention may trim the oldest records that the groups of keep_for have finished; --retention-bytes 0 keeps all"
+            } else {
+                "retention may trim the oldest records at once; --retention-bytes 0 keeps them"
+            };
+            findings.warn(warning, subject);
         }
     }
 

@@ -10,6 +10,7 @@ use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::etcd::values::{Spec, TenantKeys};
 use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
 use felix_uring_protocol::catalog::policy::format_time;
+use felix_uring_protocol::catalog::queue::{queue_of_spec, set_queue};
 use felix_uring_protocol::ids::{ShardKind, TenantId};
 use serde_json::{json, Value};
 
@@ -231,7 +232,10 @@ impl<'a> Restore<'a> {
             )));
         }
         let replicas = args.replicas.unwrap_or(spec.wanted_replicas());
+        // The other later fields describe the saved cluster, not the stream.
+        let queue = queue_of_spec(spec);
         spec.unknown.clear();
+        set_queue(spec, &queue);
         spec.fit_replicas(replicas, brokers.into());
         if source.kind == ShardKind::Stream {
             spec.retention_age_s = args.retention_age.or(spec.retention_age_s);
@@ -309,8 +313,8 @@ impl<'a> Restore<'a> {
             item.declaration().check(view)?
         } else if view.specs.contains_key(name) {
             return Err(CommandError::usage(format!(
-                "{name} exists, and a restore never overwrites; leave entry out with --skip-existing, \
-                 choose another name with --as, or take entry out of the catalog"
+                "{name} exists, and a restore never overwrites; leave it out with --skip-existing, \
+                 choose another name with --as, or take it out of the catalog"
             )));
         } else {
             State::Free

@@ -17,6 +17,7 @@ use super::shard::ShardState;
 use super::store::{Change, Step};
 use super::values::{Cluster, Gone, Id, PlannerLimits, Spec, TenantKeys, Unknown};
 use super::view::{Versioned, View};
+use crate::catalog::queue::{self, WORK_QUEUES};
 use crate::ids::{Generation, NodeId, ShardId};
 
 /// Feature flag: the broker stores the logs that a restore sends it and, as planner, does not create the shards of a
@@ -141,6 +142,17 @@ impl PlannerLimits {
     }
 }
 
+/// [`View::require`] for several features, since a transaction may write the key `cluster` only once.
+pub fn require_all(view: &View, features: &[&str]) -> Option<Change> {
+    let mut cluster = Cluster::clone(view.cluster.as_ref()?);
+    for feature in features {
+        if cluster.needs.iter().all(|needed| needed != feature) {
+            cluster.needs.push((*feature).to_owned());
+        }
+    }
+    Some(Change::put(&Key::Cluster, &cluster, None))
+}
+
 #[doc(hidden)]
 impl View {
     /// The id of the restore that is writing this name's logs, and the generation at which it writes them.
@@ -205,11 +217,7 @@ impl View {
     /// if unchanged, so that a concurrent [`Self::release_features`] finds a new revision and cannot remove the
     /// feature.
     pub fn require(&self, feature: &str) -> Option<Change> {
-        let mut cluster = Cluster::clone(self.cluster.as_ref()?);
-        if cluster.needs.iter().all(|it| it != feature) {
-            cluster.needs.push(feature.to_owned());
-        }
-        Some(Change::put(&Key::Cluster, &cluster, None))
+        require_all(self, &[feature])
     }
 
     /// Raises the replicas of the names that were restored before enough brokers had joined.
@@ -226,8 +234,9 @@ impl View {
         })
     }
 
-    /// Stops requiring the feature flags that no dormant name needs any more, so that older releases can join again.
-    pub(super) fn release_features(&self) -> Option<Step> {
+    /// Stops requiring the feature flags that no name needs any more, so that older releases can join again. Also
+    /// requires [`WORK_QUEUES`] if a command left that out, as an older `cluster recover` may.
+    pub(crate) fn release_features(&self) -> Option<Step> {
         let old = self.cluster.as_ref()?;
         let mut next = Cluster::clone(old);
         next.needs.retain(|feature| match feature.as_str() {
@@ -235,6 +244,11 @@ impl View {
             REMOVAL_GRACE => self.kept_names().next().is_some(),
             _ => true,
         });
+        if !queue::is_used(self) {
+            next.needs.retain(|feature| feature != WORK_QUEUES);
+        } else if next.needs.iter().all(|feature| feature != WORK_QUEUES) {
+            next.needs.push(WORK_QUEUES.to_owned());
+        }
         (next.needs != old.needs && self.unreadable.is_empty())
             .then(|| Step::put(&Key::Cluster, old.revision, &next))
     }

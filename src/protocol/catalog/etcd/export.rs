@@ -8,6 +8,7 @@ use super::values::{PublicKey, Spec, TenantKeys};
 use super::view::View;
 use crate::catalog::issuer_options::IssuerOptions;
 use crate::catalog::policy::format_time;
+use crate::catalog::queue::{queue_of_spec, FileKeys};
 use crate::catalog::trust;
 use crate::catalog::{DraftAssignment, DraftNode, DraftSharded, Quotas};
 use crate::ids::ShardKind;
@@ -25,11 +26,19 @@ struct File<'a> {
     #[serde(rename = "tenant", skip_serializing_if = "Vec::is_empty")]
     tenants: Vec<Tenant<'a>>,
     #[serde(rename = "stream", skip_serializing_if = "Vec::is_empty")]
-    streams: Vec<DraftSharded>,
+    streams: Vec<Sharded>,
     #[serde(rename = "cache", skip_serializing_if = "Vec::is_empty")]
-    caches: Vec<DraftSharded>,
+    caches: Vec<Sharded>,
     #[serde(rename = "assignment", skip_serializing_if = "Vec::is_empty")]
     assignments: Vec<DraftAssignment>,
+}
+
+#[derive(Serialize)]
+struct Sharded {
+    #[serde(flatten)]
+    draft: DraftSharded,
+    #[serde(flatten)]
+    queue: FileKeys,
 }
 
 #[derive(Serialize)]
@@ -98,8 +107,8 @@ pub fn format_age(seconds: u64) -> String {
     format!("{}{unit}", seconds / size)
 }
 
-fn sharded(name: &Name, spec: &Spec) -> DraftSharded {
-    DraftSharded {
+fn sharded(name: &Name, spec: &Spec) -> Sharded {
+    let draft = DraftSharded {
         tenant: name.tenant.to_string(),
         namespace: name.namespace.to_string(),
         name: name.name.to_string(),
@@ -109,6 +118,10 @@ fn sharded(name: &Name, spec: &Spec) -> DraftSharded {
         consistency: Some(spec.consistency.as_str().to_owned()),
         retention_bytes: spec.retention_bytes,
         retention_age: spec.retention_age_s.map(format_age),
+    };
+    Sharded {
+        draft,
+        queue: queue_of_spec(spec).into(),
     }
 }
 
@@ -159,10 +172,9 @@ pub fn to_toml(view: &View) -> Result<String, toml::ser::Error> {
             ShardKind::Stream => ("stream", &mut draft.streams),
             ShardKind::Cache => ("cache", &mut draft.caches),
         };
-        declared.push(DraftSharded {
-            replicas: spec.replicas.min(view.nodes.len() as u16),
-            ..sharded(name, spec)
-        });
+        let mut table = sharded(name, spec);
+        table.draft.replicas = spec.replicas.min(view.nodes.len() as u16);
+        declared.push(table);
         draft
             .assignments
             .extend(view.shards_of(name).map(|(id, state)| DraftAssignment {

@@ -10,6 +10,7 @@ use super::shard::{Replica, ShardState};
 use super::store::Step;
 use super::values::{Node, PublicKey, Spec, TenantKeys, Unknown};
 use crate::catalog::parse::{parse_for, Purpose};
+use crate::catalog::queue::spec_with_queue;
 use crate::catalog::watch::read_text;
 use crate::catalog::{Catalog, NodeIdx, ShardedSpec, Tenant, TenantKey};
 use crate::ids::{Generation, TenantId};
@@ -63,7 +64,7 @@ pub fn steps_with_slots(catalog: &Catalog, slots: &[Vec<u32>]) -> Vec<Step> {
             }
             steps.push(Step::put(&Key::Shard(declared.shard_id(shard)), 0, &state));
         }
-        let spec = spec_of(declared);
+        let spec = spec_with_queue(catalog, declared);
         steps.push(Step::put(
             &Key::Spec(Name::of(&declared.shard_id(0))),
             0,
@@ -88,6 +89,7 @@ pub fn tenant_of(catalog: &Catalog, tenant: &Tenant) -> TenantKeys {
     value
 }
 
+/// Without the queue settings, which [`spec_with_queue`] adds.
 pub fn spec_of(declared: &ShardedSpec) -> Spec {
     Spec {
         shards: declared.shards(),
@@ -149,7 +151,7 @@ impl Declarations {
             specs: catalog
                 .sharded()
                 .iter()
-                .map(|it| (Name::of(&it.shard_id(0)), spec_of(it)))
+                .map(|it| (Name::of(&it.shard_id(0)), spec_with_queue(&catalog, it)))
                 .collect(),
             warnings: catalog.name_warnings().chain(ignored).collect(),
             omitted,

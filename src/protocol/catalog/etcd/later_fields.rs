@@ -11,7 +11,9 @@ use serde_json::Value;
 
 use super::dormant::{Kept, Restore};
 use super::values::{Id, Unknown};
+use crate::catalog::guard::Limits;
 use crate::catalog::issuer_options::TrustOptions;
+use crate::catalog::queue::QueueSettings;
 
 /// The name and the type of one field.
 pub struct Field<T> {
@@ -35,6 +37,10 @@ pub(super) const RESTORING: Field<Restore> = Field::new("restoring");
 pub(super) const RESTORED: Field<String> = Field::new("restored");
 /// Of a name: how many replicas were wanted, and to how many they were lowered for lack of brokers.
 pub(super) const LOWERED_REPLICAS: Field<(u16, u16)> = Field::new("lowered_replicas");
+/// Of a stream: its queue settings.
+pub(crate) const QUEUE: Field<QueueSettings> = Field::new("queue");
+/// Of a stream with `keep_for`, and only in its JSON: the retention limits, hidden from older releases.
+pub(crate) const QUEUE_RETENTION: Field<Limits> = Field::new("queue_retention");
 /// Of a removed name: what an undo needs.
 pub(super) const KEPT: Field<Kept> = Field::new("kept");
 /// Of the planner's limits: the seconds for which a removal can be undone.
@@ -63,7 +69,7 @@ impl<T: Serialize + DeserializeOwned> Field<T> {
         fields.get(self.name)
     }
 
-    pub(super) fn is_set(&self, fields: &Unknown) -> bool {
+    pub(crate) fn is_set(&self, fields: &Unknown) -> bool {
         fields.contains_key(self.name)
     }
 
@@ -98,7 +104,7 @@ decoders! {
     of_cluster: REMOVED_KEYS;
     of_limits: REMOVAL_GRACE_S, RETURN_AFTER_IS_CHOSEN;
     of_node: CORES;
-    of_spec: MOVED_CORE_SLOTS, RESTORING, RESTORED, LOWERED_REPLICAS;
+    of_spec: MOVED_CORE_SLOTS, RESTORING, RESTORED, LOWERED_REPLICAS, QUEUE, QUEUE_RETENTION;
     of_gone: CORE_SLOTS, MOVED_CORE_SLOTS, KEPT;
     of_tenant: ISSUER_OPTIONS, REMOVED_KEYS;
     of_shard: CORE_SLOT, GOAL_IS_BALANCING;

@@ -8,6 +8,7 @@ use super::key::Name;
 use super::values::{ClusterState, PublicKey, Spec};
 use super::view::View;
 use crate::catalog::jwks::decode_x;
+use crate::catalog::queue::{queue_of_spec, Queues};
 use crate::catalog::{
     Assignment, Catalog, Consistency, HostPort, NameMap, NodeIdx, NodeInfo, ShardedSpec,
     StreamRetention, Tenant, TenantKey, TenantPolicy,
@@ -40,7 +41,12 @@ impl View {
             .filter(|tenant| !tenant.keys.is_empty() || !self.tenants[&tenant.id].trust.is_empty())
             .collect();
         let specs = self.specs.iter().filter(|(name, _)| !self.is_dormant(name));
+        let mut queues = Queues::default();
+        for (name, spec) in specs.clone() {
+            queues.set(&name.shard(0), queue_of_spec(spec));
+        }
         Catalog {
+            queues,
             generation: Generation(0),
             source,
             sharded: specs

@@ -16,6 +16,7 @@ use super::planner::STAND_INS;
 use super::removal::Fence;
 use super::slots::{CORE_SLOTS, MOVED_SLOTS};
 use super::store::Revision;
+use crate::catalog::queue::WORK_QUEUES;
 use crate::catalog::trust::Trust;
 use crate::catalog::{Consistency, Quotas, TenantPolicy};
 use crate::ids::{Generation, NodeId};
@@ -49,6 +50,7 @@ pub(crate) const FEATURES: &[&str] = &[
     ISSUER_OPTIONS,
     STAND_INS,
     MOVED_SLOTS,
+    WORK_QUEUES,
 ];
 /// The most shards in one cluster.
 pub const MAX_SHARDS: usize = 100_000;
@@ -249,7 +251,7 @@ pub struct Holder {
 }
 
 /// A stream or cache. The planner creates its shards.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Spec {
     pub shards: u32,
     pub replicas: u16,
@@ -263,10 +265,26 @@ pub struct Spec {
     /// was none.
     pub first_generation: Generation,
     /// The offset at which the shards' logs start, above every offset of a removed stream or cache of the same name.
-    #[serde(default)]
     pub first_offset: u64,
-    #[serde(flatten, deserialize_with = "later_fields::of_spec")]
     pub unknown: Unknown,
+}
+
+/// The JSON of a [`Spec`], field by field. The `queue` module adds what protects a work queue from older releases.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Spec")]
+pub(crate) struct SpecFields {
+    shards: u32,
+    replicas: u16,
+    routing: Routing,
+    consistency: Consistency,
+    retention_bytes: Option<u64>,
+    retention_age_s: Option<u64>,
+    all_in_sync: bool,
+    first_generation: Generation,
+    #[serde(default)]
+    first_offset: u64,
+    #[serde(flatten, deserialize_with = "later_fields::of_spec")]
+    unknown: Unknown,
 }
 
 /// A removed stream or cache.

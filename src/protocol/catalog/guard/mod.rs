@@ -8,9 +8,11 @@
 //!   data.
 //! * CAT-3: a broker with a new directory leads a shard that has no explicit assignment only after every other node has
 //!   named it as the leader. Until then the shard is *withheld*, because any of those nodes may have its data.
-//! * CAT-4: a lower retention limit applies only after it has been in the catalog for a whole grace period.
+//! * CAT-4: a lower retention limit, or the removal of a group from `keep_for`, applies only after it has been in the
+//!   catalog for a whole grace period.
 
 mod cluster;
+mod kept;
 mod retention;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::declared::title_of;
 use super::etcd::values::ClusterState;
 use super::layout::{Layout, Pinned, Shape, ShardChange};
+use super::queue::queue_of;
 use super::transition::{faults, generation_fault, shard_fault};
 use super::{Catalog, CatalogError, NodeInfo};
 use crate::ids::{Generation, ShardId};
@@ -28,6 +31,7 @@ use crate::time::MonoTime;
 
 pub use cluster::fingerprint;
 use cluster::ClusterIdentity;
+use kept::{KeptGroups, Removals};
 pub use retention::{Grace, Limits, Lowered};
 
 /// The shards with a log in a data directory, and the highest generation each has accepted.
@@ -51,6 +55,14 @@ pub struct Identity {
     removed: BTreeMap<String, Shape>,
     /// The retention limits in force, by stream.
     retention: BTreeMap<String, Limits>,
+    /// The `keep_for` in force.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    keep_for: KeptGroups,
+}
+
+/// The groups for which the directory's broker keeps the records of the stream with this title.
+pub fn kept_groups<'a>(identity: &'a Identity, title: &str) -> Option<&'a BTreeSet<String>> {
+    identity.keep_for.get(title)
 }
 
 impl Identity {
@@ -94,6 +106,7 @@ pub struct Guard {
     identity: Option<Identity>,
     stored: Stored,
     grace: Grace,
+    removals: Removals,
     /// Peers that have named this broker as the leader of every withheld shard of the accepted catalog.
     agreed: BTreeSet<String>,
 }
@@ -117,6 +130,7 @@ impl Guard {
             identity,
             stored,
             grace,
+            removals: Removals::default(),
             agreed: BTreeSet::new(),
         }
     }
@@ -244,9 +258,11 @@ impl Guard {
             .extend(before.names.into_iter().filter(|(_, shape)| is_held(shape)));
         let is_declared = |title: &String| known.layout.names.contains_key(title);
         known.removed.retain(|title, _| !is_declared(title));
-        known
-            .retention
-            .retain(|title, _| is_declared(title) || known.removed.contains_key(title));
+        let is_known = |title: &String| is_declared(title) || known.removed.contains_key(title);
+        known.retention.retain(|title, _| is_known(title));
+        known.keep_for.retain(|title, _| is_known(title));
+        self.removals
+            .on_catalog(next, &mut known.keep_for, self.grace.period, now);
         let lowered = self.grace.on_catalog(next, &mut known.retention, now);
         self.agreed.clear();
         self.join_if_agreed(next);
@@ -256,11 +272,12 @@ impl Guard {
     /// Ends grace periods; returns the streams whose lower retention is in force from now on.
     pub fn on_time(&mut self, now: MonoTime) -> Vec<String> {
         let due = self.grace.take_due(now);
-        let titles = due.iter().map(|(title, _)| title.clone()).collect();
+        let mut titles = BTreeSet::from_iter(due.iter().map(|(title, _)| title.clone()));
         if let Some(known) = &mut self.identity {
             known.retention.extend(due);
+            titles.extend(self.removals.apply_due(&mut known.keep_for, now));
         }
-        titles
+        titles.into_iter().collect()
     }
 
     pub fn has_joined(&self) -> bool {
@@ -319,14 +336,21 @@ impl Guard {
         }
     }
 
-    /// The catalog that the cores use: `accepted`, with the withheld shards marked and the retention limits that apply
-    /// now.
+    /// The catalog that the cores use: `accepted`, with the withheld shards marked and the retention limits and kept
+    /// groups that apply now.
     pub fn in_force(&self, accepted: &Catalog) -> Catalog {
         let mut catalog = accepted.clone();
         catalog.withheld.extend(self.withheld(accepted));
         for spec in &mut catalog.sharded {
             let known = self.identity.as_ref();
-            if let Some(limits) = known.and_then(|known| known.retention.get(&spec.title())) {
+            let title = spec.title();
+            if let Some(groups) = known.and_then(|known| known.keep_for.get(&title)) {
+                let first = spec.shard_id(0);
+                let mut queue = queue_of(accepted, &first).clone();
+                queue.keep_for.extend(groups.iter().cloned());
+                catalog.queues.set(&first, queue);
+            }
+            if let Some(limits) = known.and_then(|known| known.retention.get(&title)) {
                 spec.retention.bytes = limits.bytes;
                 spec.retention.age = limits.age_s.map(Duration::from_secs);
             }

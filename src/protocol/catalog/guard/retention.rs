@@ -69,7 +69,7 @@ pub struct Lowered {
 /// Lowered limits whose grace period is running. They are in memory only, so a restart begins the period again.
 #[derive(Debug, Default)]
 pub struct Grace {
-    period: Duration,
+    pub(super) period: Duration,
     defaults: Limits,
     pending: BTreeMap<String, (Limits, MonoTime)>,
 }
