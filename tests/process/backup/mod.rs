@@ -9,6 +9,7 @@ mod format;
 mod harmless;
 mod model;
 mod pace;
+mod queues;
 mod races;
 mod trim;
 

@@ -12,6 +12,7 @@ mod migration;
 mod moves;
 mod nesting;
 mod promises;
+mod queues;
 mod recovery;
 mod repair;
 mod reuse;
