@@ -42,11 +42,21 @@ impl Job {
     }
 }
 
+/// How long a failed record rests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Retry {
+    /// The worker's choice for a stream without retry delays.
+    Usual(Duration),
+    /// The choice of the open circuit breaker.
+    AtLeast(Duration),
+    /// The nack names no delay, and the broker is expected to choose this one.
+    ByStream(Duration),
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     Done,
-    /// With the time for which the record rests.
-    Failed(Duration),
+    Failed(Retry),
     /// Nobody has worked on the record.
     Unused,
 }
@@ -231,7 +241,9 @@ impl Claims {
             let due = match outcome {
                 Outcome::Done if were_valid => None,
                 Outcome::Done | Outcome::Unused => Some(now),
-                Outcome::Failed(retry_after) => Some(now + retry_after),
+                Outcome::Failed(
+                    Retry::Usual(rest) | Retry::AtLeast(rest) | Retry::ByStream(rest),
+                ) => Some(now + rest),
             };
             let shard = self.shard(claim.shard);
             shard.held -= 1;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use felix_uring_client::{encode, request, Attempt, Connection, Fault, Lookup, Outage};
 use felix_uring_protocol::wire::client::later::{self, GroupProbe};
 use felix_uring_protocol::wire::client::messages::{
-    GroupDescribe, GroupInfo, GroupPoll, GroupRecord, GroupRecords,
+    GroupInfo, GroupPoll, GroupRecord, GroupRecords,
 };
 use felix_uring_protocol::wire::client::Message;
 use futures_util::future::join;
@@ -44,6 +44,7 @@ impl Worker<'_> {
     /// Without `--follow`, returns when the group has nothing more for this worker below the shard's present end.
     pub(super) async fn fetch(&self, shard: u32) {
         let mut end = None;
+        let mut position = None;
         loop {
             let drain = async |broker: &Connection, outage: &Outage| {
                 self.drain(broker, outage, shard, &mut end).await
@@ -60,9 +61,14 @@ impl Worker<'_> {
                 continue;
             }
             self.shared.wait_until_settled(shard).await;
-            match self.shared.with(|claims| claims.take_due(shard)) {
-                Some(due) => tokio::time::sleep_until(due.into()).await,
-                None => return,
+            if let Some(due) = self.shared.with(|claims| claims.take_due(shard)) {
+                tokio::time::sleep_until(due.into()).await;
+                continue;
+            }
+            match Box::pin(self.is_held_up(shard, end.unwrap_or(0), &mut position)).await {
+                Ok(true) => self.pause(SHORTEST_PAUSE).await,
+                Ok(false) => return,
+                Err(fault) => return self.shared.fail(fault),
             }
         }
     }
@@ -99,15 +105,7 @@ impl Worker<'_> {
     ) -> Attempt<()> {
         let client = self.client;
         // This comes first also so that a shard that is not served takes no room from the others.
-        let describe = request!(
-            client,
-            GroupDescribe {
-                stream,
-                shard,
-                group: self.group.to_owned(),
-                request_id: 0
-            }
-        );
+        let describe = self.describe(shard);
         let info: GroupInfo = client.in_time(broker.call(encode(&describe)?)).await?;
         if end.is_none() && info.tail == 0 {
             // A poll for no records makes the shard list the group, and tell it of later trims.
@@ -121,6 +119,7 @@ impl Worker<'_> {
                 expected = u64::MAX;
             }
             let room = client.aside(outage, self.shared.reserve(expected)).await;
+            let was_holding = self.shared.with(|claims| claims.holds_any(shard));
             let fetched = self.probe_or_poll(broker, shard, room).await;
             let fetched = fetched.inspect_err(|_| self.shared.on_polled(room, Vec::new()))?;
             outage.end();
@@ -135,6 +134,13 @@ impl Worker<'_> {
                     continue;
                 }
             };
+            if jobs.is_empty() && was_holding {
+                // In an ordered group, this worker's own batch holds up the next one.
+                self.shared.on_polled(room, jobs);
+                let settled = self.shared.wait_until_settled(shard);
+                client.aside(outage, settled).await;
+                continue;
+            }
             has_more = jobs
                 .last()
                 .is_some_and(|job| self.follows || job.record.offset + 1 < end);

@@ -6,6 +6,7 @@
 //! Invariants:
 //! * A record is acknowledged only after it has left the pipe, or its command has succeeded.
 //! * No claim lapses while the worker runs and reaches the leader: it is extended, or given back early.
+//! * The records of one poll reach the sink in order, one at a time, which is all that an ordered group needs.
 //! * The worker exits only when its polls are answered and its claims settled, or their leader has timed out.
 
 mod breaker;
@@ -13,6 +14,7 @@ mod claims;
 mod exec;
 mod fetch;
 mod output;
+mod queue;
 mod settle;
 mod shared;
 mod sink;
@@ -21,10 +23,7 @@ mod watchdog;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use felix_uring_client::{Attempt, Client, Fault};
-use felix_uring_protocol::machines::group::GroupLimits;
-use felix_uring_protocol::wire::client::later::{self, GroupDefaults, GroupDefaultsView};
-use felix_uring_protocol::wire::client::Message;
+use felix_uring_client::{Attempt, Client};
 use futures_util::future::join4;
 use futures_util::{stream, StreamExt};
 
@@ -60,7 +59,7 @@ pub(super) async fn run(args: &Consume, client: &Client, group: &str) -> Result<
         group,
         follows: args.follow,
         shard_count: shards.end - shards.start,
-        claim_time: claim_time(client, shards.start).await?,
+        claim_time: claim_time(client, group, shards.start).await?,
         shared: &shared,
     };
     start_threads(Arc::clone(&sink), Arc::clone(&shared))?;
@@ -81,14 +80,10 @@ pub(super) async fn run(args: &Consume, client: &Client, group: &str) -> Result<
     worker.exit().await
 }
 
-/// The broker's default, so that its operator decides how soon a dead worker's records come again.
-async fn claim_time(client: &Client, shard: u32) -> Attempt<Duration> {
-    let request = later::wrap(GroupDefaults::TYPE, &GroupDefaults::default());
-    match client.call::<GroupDefaultsView>(shard, &request).await {
-        Ok(defaults) => Ok(Duration::from_millis(defaults.visibility_ms).max(SHORTEST_CLAIM)),
-        Err(Fault::Unsupported) => Ok(GroupLimits::default().claim),
-        Err(fault) => Err(fault),
-    }
+/// The stream's or the broker's default, so that the operator decides how soon a dead worker's records come again.
+async fn claim_time(client: &Client, group: &str, shard: u32) -> Attempt<Duration> {
+    let defaults = queue::ask_defaults(client, group, shard).await?;
+    Ok(Duration::from_millis(defaults.visibility_ms).max(SHORTEST_CLAIM))
 }
 
 fn start_threads(sink: Arc<Sink>, shared: Arc<Shared>) -> Result<()> {

@@ -1,5 +1,6 @@
 //! Tells the leaders what has become of a worker's claims, and extends the one that the sink works on.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use felix_uring_protocol::wire::client::messages::{
 };
 use felix_uring_protocol::wire::client::{ErrorCode, Message};
 
-use super::claims::{Claim, Finished, Outcome};
+use super::claims::{Claim, Finished, Outcome, Retry};
 use super::{Worker, TICK};
 
 /// Outcomes that one shard's leader has yet to confirm.
@@ -27,10 +28,15 @@ impl Worker<'_> {
     /// Runs until the worker ends.
     pub(super) async fn settle(&self, shard: u32) {
         loop {
-            let batch = self.shared.next_finished(shard).await;
+            let mut batch = self.shared.next_finished(shard).await;
+            if let Err(fault) = Box::pin(self.adjust_retries(shard, &mut batch)).await {
+                self.shared.fail(fault);
+            }
+            // The lowest goes last, because only an ack that moves the group's position waits for the disk, and because
+            // in an ordered group a release ends the claims of all later records.
+            batch.sort_by_key(|finished| Reverse(finished.claim.offset));
             let mut report = Report {
-                // Only an ack that moves the group's position waits for the disk, so the lowest goes last.
-                unanswered: (0..).zip(batch.iter().rev().copied()).collect(),
+                unanswered: (0..).zip(batch.iter().copied()).collect(),
                 were_valid: true,
                 can_release: true,
             };
@@ -97,8 +103,8 @@ impl Worker<'_> {
                     }
                 ));
             }
-            Outcome::Unused => 0,
-            Outcome::Failed(retry_after) => retry_after.as_millis() as u64,
+            Outcome::Unused | Outcome::Failed(Retry::ByStream(_)) => 0,
+            Outcome::Failed(Retry::Usual(rest) | Retry::AtLeast(rest)) => rest.as_millis() as u64,
         };
         let nack = request!(
             self.client,

@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use super::breaker::{Breaker, PROBE_PAUSE};
-use super::claims::{Job, Outcome};
+use super::claims::{Job, Outcome, Retry};
 use super::exec::{could_not_start, was_interrupted, Ending, Exec};
 use super::output::{has_lost_reader, is_closed, Output};
 use super::shared::Shared;
@@ -83,7 +83,11 @@ fn run_commands(shared: &Shared, exec: &Exec) {
                 let now = Instant::now();
                 let verdict = breaker.on_failure(now, &job);
                 retries_at = Some(now + verdict.retry_pause);
-                Outcome::Failed(verdict.retry_after)
+                Outcome::Failed(if breaker.is_open() {
+                    Retry::AtLeast(verdict.retry_after)
+                } else {
+                    Retry::Usual(verdict.retry_after)
+                })
             }
             Run::Excused => Outcome::Unused,
         };

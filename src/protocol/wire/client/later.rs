@@ -234,11 +234,27 @@ impl GroupProbe {
 }
 
 message! {
-    /// The body of the extension of this name: asks how long this broker's claims last by default.
+    /// The body of the extension of this name: asks for the settings of a group, which its stream may override. Without
+    /// a `stream`, and at brokers before 0.7.0, the answer has only the broker's default duration of a claim.
     #[non_exhaustive]
     #[derive(Default)]
     "felix-uring.group_defaults" GroupDefaults {
+        namespace~: String,
+        stream~: String,
+        group~: String,
         request_id: u64,
+    }
+}
+
+impl GroupDefaults {
+    /// Asks about a group of the token's tenant.
+    pub fn of_group(namespace: &str, stream: &str, group: &str) -> Self {
+        Self {
+            namespace: namespace.to_owned(),
+            stream: stream.to_owned(),
+            group: group.to_owned(),
+            request_id: 0,
+        }
     }
 }
 
@@ -247,6 +263,9 @@ message! {
     #[non_exhaustive]
     "felix-uring.group_defaults_view" GroupDefaultsView {
         visibility_ms: u64,
+        max_attempts?: u32,
+        retry_delays_ms~: Vec<u64>,
+        ordered~: bool,
         request_id: u64,
     }
 }
@@ -255,6 +274,9 @@ impl GroupDefaultsView {
     pub fn new(visibility_ms: u64, request_id: u64) -> Self {
         Self {
             visibility_ms,
+            max_attempts: None,
+            retry_delays_ms: Vec::new(),
+            ordered: false,
             request_id,
         }
     }

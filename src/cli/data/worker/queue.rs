@@ -1,0 +1,115 @@
+//! What a worker does differently on a stream with queue settings. They can change while it runs, so it asks for them
+//! whenever it needs them: after a failed job, and before it leaves a shard.
+
+use std::time::Duration;
+
+use felix_uring_client::{request, Attempt, Client, Fault};
+use felix_uring_protocol::machines::group::GroupLimits;
+use felix_uring_protocol::wire::client::later::{self, GroupDefaults, GroupDefaultsView};
+use felix_uring_protocol::wire::client::messages::{GroupDescribe, GroupInfo};
+use felix_uring_protocol::wire::client::Message;
+
+use super::claims::{Finished, Outcome, Retry};
+use super::Worker;
+
+/// The settings of the group. A broker before 0.7.0 has none but the duration of a claim.
+pub(super) async fn ask_defaults(
+    client: &Client,
+    group: &str,
+    shard: u32,
+) -> Attempt<GroupDefaultsView> {
+    let name = &client.name;
+    let query = GroupDefaults::of_group(name.namespace.as_str(), name.name.as_str(), group);
+    let request = later::wrap(GroupDefaults::TYPE, &query);
+    match client.call(shard, &request).await {
+        Err(Fault::Unsupported) => {
+            let visibility_ms = GroupLimits::default().claim.as_millis() as u64;
+            Ok(GroupDefaultsView::new(visibility_ms, 0))
+        }
+        answer => answer,
+    }
+}
+
+/// The worker's own delay gives way to the stream's, unless it is longer and meant to outlast an outage.
+fn adjusted(own: Retry, attempts: u32, defaults: &GroupDefaultsView) -> Retry {
+    if defaults.max_attempts.is_some_and(|most| attempts >= most) {
+        // The record becomes a dead letter at once.
+        return Retry::ByStream(Duration::ZERO);
+    }
+    let delays_ms = defaults.retry_delays_ms.iter();
+    let Some(delay_ms) = delays_ms.take(attempts as usize).next_back() else {
+        return own;
+    };
+    let delay = Duration::from_millis(*delay_ms);
+    match own {
+        Retry::AtLeast(longer) if longer > delay => own,
+        Retry::AtLeast(_) | Retry::Usual(_) | Retry::ByStream(_) => Retry::ByStream(delay),
+    }
+}
+
+impl Worker<'_> {
+    /// Applies the stream's retry delays to the failed jobs of `batch`.
+    pub(super) async fn adjust_retries(&self, shard: u32, batch: &mut [Finished]) -> Attempt<()> {
+        for Finished { claim, outcome } in batch {
+            if let Outcome::Failed(retry) = outcome {
+                let defaults = ask_defaults(self.client, self.group, shard).await?;
+                *retry = adjusted(*retry, claim.attempts, &defaults);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether an ordered group may have records below `end` that a poll did not get only because another member's batch
+    /// or a delayed record came first. `last_position` is the group's position at the previous call.
+    pub(super) async fn is_held_up(
+        &self,
+        shard: u32,
+        end: u64,
+        last_position: &mut Option<u64>,
+    ) -> Attempt<bool> {
+        if !ask_defaults(self.client, self.group, shard).await?.ordered {
+            return Ok(false);
+        }
+        let info: GroupInfo = self.client.call(shard, &self.describe(shard)).await?;
+        let position = info.committed.unwrap_or(0);
+        // Between two batches of another member nothing is in flight, but the position has moved.
+        let has_moved = last_position.replace(position) != Some(position);
+        Ok(position < end && (has_moved || info.in_flight + info.owed > 0))
+    }
+
+    pub(super) fn describe(&self, shard: u32) -> GroupDescribe {
+        request!(
+            self.client,
+            GroupDescribe {
+                stream,
+                shard,
+                group: self.group.to_owned(),
+                request_id: 0
+            }
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stream_decides_a_delay_unless_an_outage_needs_a_longer_one() {
+        let seconds = Duration::from_secs;
+        let (usual, outage) = (Retry::Usual(seconds(9)), Retry::AtLeast(seconds(9)));
+        let mut defaults = GroupDefaultsView::new(0, 0);
+        assert_eq!(adjusted(usual, 1, &defaults), usual);
+        defaults.retry_delays_ms = vec![2000, 30_000];
+        defaults.max_attempts = Some(5);
+        for (own, attempts, expected) in [
+            (usual, 1, Retry::ByStream(seconds(2))),
+            (usual, 4, Retry::ByStream(seconds(30))),
+            (outage, 1, outage),
+            (outage, 2, Retry::ByStream(seconds(30))),
+            (outage, 5, Retry::ByStream(Duration::ZERO)),
+        ] {
+            assert_eq!(adjusted(own, attempts, &defaults), expected);
+        }
+    }
+}
