@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_protocol::auth::{Action, Resource};
+use felix_uring_protocol::catalog::queue::{queue_of, GroupOrder};
 use felix_uring_protocol::catalog::RouteTable;
 use felix_uring_protocol::limits::{
     MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES, USUAL_ANSWER_BYTES,
@@ -18,7 +19,7 @@ use felix_uring_protocol::machines::group::{
     Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, Probe, SeekTo,
 };
 use felix_uring_protocol::wire::client::later::{
-    CountedGroupPage, GroupDefaultsView, GroupList, GroupProbe, GroupRelease,
+    CountedGroupPage, GroupDefaults, GroupDefaultsView, GroupList, GroupProbe, GroupRelease,
 };
 use felix_uring_protocol::wire::client::messages::{
     CacheOk, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupPosition,
@@ -188,9 +189,33 @@ impl<H: Host> Stream<'_, H> {
         self.start_group(routes, identity, Requested::OneShotAtLeader, parsed)
     }
 
-    pub(super) fn answer_group_defaults(&mut self, request_id: u64) {
-        let visibility_ms = self.cx.settings.groups.claim.as_millis() as u64;
-        self.answer_later(&GroupDefaultsView::new(visibility_ms, request_id));
+    pub(super) fn answer_group_defaults(
+        &mut self,
+        routes: &RouteTable,
+        identity: &Identity,
+        query: &GroupDefaults,
+    ) -> Result<(), Refusal> {
+        let millis = |time: Duration| time.as_millis() as u64;
+        let limits = &self.cx.settings.groups;
+        let mut view = GroupDefaultsView::new(millis(limits.claim), query.request_id);
+        if !query.stream.is_empty() {
+            let tenant = identity.grant.tenant.as_str();
+            let resource = Resource::Group {
+                tenant,
+                namespace: &query.namespace,
+                stream: &query.stream,
+                group: &query.group,
+            };
+            identity.authorize(Action::GroupConsume, resource)?;
+            let route = found(routes.stream(tenant, &query.namespace, &query.stream))?;
+            let queue = queue_of(routes.catalog(), &shard_at(route, 0)?.shard_id);
+            view.visibility_ms = millis(queue.visibility_timeout.unwrap_or(limits.claim));
+            view.max_attempts = queue.max_attempts.or(Some(limits.attempts));
+            view.retry_delays_ms = queue.retry_delays.iter().copied().map(millis).collect();
+            view.ordered = queue.order == GroupOrder::Shard;
+        }
+        self.answer_later(&view);
+        Ok(())
     }
 
     fn start_group(

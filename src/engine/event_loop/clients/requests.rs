@@ -54,8 +54,7 @@ impl<H: Host> Stream<'_, H> {
             }
             LaterRequest::GroupRelease(claim) => self.release_claim(routes, identity, claim),
             LaterRequest::GroupDefaults(query) => {
-                self.answer_group_defaults(query.request_id);
-                Ok(())
+                self.answer_group_defaults(routes, identity, &query)
             }
         }
     }
