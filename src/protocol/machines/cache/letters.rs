@@ -68,6 +68,17 @@ impl Letters {
         }
     }
 
+    pub(super) fn among(&self, group: &str, offsets: Range<u64>) -> impl Iterator<Item = u64> + '_ {
+        let entries = self.by_group.get(group).filter(|_| !offsets.is_empty());
+        let among = entries.map(|entries| entries.all.range(offsets));
+        among.into_iter().flatten().copied()
+    }
+
+    pub(super) fn first_redriven(&self, group: &str, offsets: Range<u64>) -> Option<u64> {
+        let entries = self.by_group.get(group).filter(|_| !offsets.is_empty())?;
+        entries.redriven.range(offsets).next().copied()
+    }
+
     pub(super) fn count_redriven(&self, group: &str, offsets: Range<u64>) -> usize {
         let entries = self.by_group.get(group).filter(|_| !offsets.is_empty());
         entries.map_or(0, |entries| entries.redriven.range(offsets).count())

@@ -145,6 +145,22 @@ impl CacheIndex {
         letters.map_or(0, |letters| letters.count_redriven(group, offsets))
     }
 
+    /// In a dead-letter log: those of `offsets` that are dead letters of `group`, or were redriven. Ascending.
+    pub(crate) fn letters_among(
+        &self,
+        group: &str,
+        offsets: std::ops::Range<u64>,
+    ) -> impl Iterator<Item = u64> + '_ {
+        let letters = self.letters.as_ref();
+        let among = letters.map(|letters| letters.among(group, offsets));
+        among.into_iter().flatten()
+    }
+
+    /// In a dead-letter log: the first of `offsets` that was redriven for `group`, and is not finished.
+    pub(crate) fn first_redriven(&self, group: &str, offsets: std::ops::Range<u64>) -> Option<u64> {
+        self.letters.as_ref()?.first_redriven(group, offsets)
+    }
+
     /// The offset of the next record to apply.
     pub fn next_offset(&self) -> u64 {
         self.next_offset

@@ -116,13 +116,16 @@ impl Group {
     }
 
     pub(super) fn on_delete(&mut self, ticket: u64) {
-        let is_writing = self.cursor.writing.is_some() || !self.entry_writes.is_empty();
+        // A short-lived group is deleted right after its first poll, so the deletion follows that poll's write.
+        let write = self.cursor.writing.as_ref();
+        let is_writing = write.is_some_and(|write| !write.is_optional || self.cursor.is_dirty)
+            || !self.entry_writes.is_empty();
         if is_writing || self.active.is_some() {
             return self.answer(ticket, Err(GroupRefusal::Busy));
         }
         self.end_waits();
-        let existed =
-            self.cursor.committed.is_some() || !self.dead.is_empty() || !self.redriven.is_empty();
+        let is_stored = self.cursor.committed.is_some() || self.cursor.writing.is_some();
+        let existed = is_stored || !self.dead.is_empty() || !self.redriven.is_empty();
         while let Some((&open, _)) = self.open.first_key_value() {
             self.drop_delivery(open);
         }
@@ -198,6 +201,7 @@ impl Group {
         self.skipped = 0;
         if result.is_ok() {
             self.position = self.base;
+            self.lost = 0;
         }
         self.next = self.position.max(self.base);
     }

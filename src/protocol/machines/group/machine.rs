@@ -1,6 +1,7 @@
 //! The state of a consumer group, its inputs and its timers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use storage_uring::offsets::Offsets;
 
@@ -8,6 +9,7 @@ use super::admin::Deleting;
 use super::claims::Moment;
 use super::polls::{ActivePoll, WaitingPoll};
 use super::progress::{Failures, Progress};
+use super::queue::QueueGroup;
 use super::ready::ReadyQueue;
 use super::settle::{CursorWriter, EntryWrite};
 use super::waits::Wait;
@@ -102,6 +104,11 @@ pub struct Group {
     pub(super) defers_acks: bool,
     /// Set while this broker is about to stop serving the group; see [`Self::save_claims`].
     pub(super) leaving_since: Option<Moment>,
+    /// The stream's settings; see [`QueueGroup::configure`].
+    pub(super) is_ordered: bool,
+    pub(super) retry_delays: Vec<Duration>,
+    /// How many records were deleted before the group had finished them, since it was created.
+    pub(super) lost: u64,
 }
 
 impl Group {
@@ -152,6 +159,9 @@ impl Group {
             last_asked: now,
             defers_acks: false,
             leaving_since: None,
+            is_ordered: false,
+            retry_delays: Vec::new(),
+            lost: 0,
         };
         for (offset, entry) in restored.entries {
             match entry {
@@ -233,10 +243,15 @@ impl Group {
             return self.answer(ticket, Err(GroupRefusal::Busy));
         }
         self.lapse(now);
+        if self.is_taken_back(offset) {
+            self.answer(ticket, Ok(GroupReply::Settled));
+            return self.run_polls(now);
+        }
         // An `attempts` of 0 would also match a record that is not claimed.
         let claim = self.check_claim(offset, attempts.max(1));
         if claim.is_ok() {
             self.give_back(offset);
+            self.take_back_after(offset);
         }
         self.answer(ticket, claim.map(|()| GroupReply::Settled));
         self.run_polls(now);
@@ -265,7 +280,7 @@ impl Group {
     /// Whether the group should be dropped from memory: it has no claims or pending work, and either does not exist or
     /// has had no recent request.
     pub fn is_idle(&self, now: MonoTime) -> bool {
-        let exists = self.has_members || self.cursor.committed.is_some() || self.held() > 0;
+        let exists = self.exists() || self.held() > 0;
         (!exists || now.since(self.last_asked) >= self.limits.idle)
             && self.is_still()
             && !self.cursor.has_progress
@@ -450,6 +465,8 @@ impl Group {
         if base <= self.base || self.deleting.is_some() {
             return;
         }
+        let lost = self.lost_below(base);
+        self.cursor.has_progress |= std::mem::replace(&mut self.lost, lost) != lost;
         self.base = base;
         let skipped_before = self.skipped;
         while let Some((&offset, delivery)) = self.open.range(..base).next() {

@@ -21,16 +21,24 @@
 //! * GRP-5: memory is bounded by the limits. Only unsettled records, dead letters and waiting polls
 //!   take any; finished records do not.
 //! * GRP-6: a range that is stored as finished holds only records that are acked, dead-lettered or trimmed.
+//! * GRP-7: an ordered group has one batch in flight, which begins at its first unfinished record.
 
 mod admin;
+pub mod backlog;
 mod claims;
 pub mod entry;
 mod machine;
+pub mod names;
+mod order;
 mod polls;
 pub mod progress;
+pub mod queue;
+#[cfg(test)]
+mod queue_tests;
 mod ready;
 mod refusal;
 mod settle;
+pub mod stored;
 #[cfg(test)]
 mod tests;
 mod waits;

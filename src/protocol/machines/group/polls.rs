@@ -182,7 +182,10 @@ impl Group {
             .map(|(offset, _)| *offset)
             .collect();
         for offset in theirs {
-            self.owe_again(now, offset, Duration::ZERO);
+            // An ordered group takes back the rest of a batch with its first record.
+            if self.is_claimed(offset) {
+                self.owe_again(now, offset, Duration::ZERO);
+            }
         }
     }
 
@@ -231,6 +234,9 @@ impl Group {
 
     /// The next offset to deliver; redeliveries come before new records.
     fn next_work(&mut self) -> Option<u64> {
+        if self.awaits_batch() {
+            return None;
+        }
         let redelivery = self.ready.lowest().filter(|offset| *offset < self.tail);
         redelivery.or_else(|| self.next_new())
     }
@@ -246,20 +252,28 @@ impl Group {
         let Some(probe) = probe else {
             return self.next_work();
         };
+        let best = if self.is_ordered {
+            let offset = self.next_work()?;
+            let failures = self.failures.get(&offset).copied().unwrap_or(0);
+            Candidate { failures, offset }
+        } else {
+            self.least_failed()?
+        };
+        let is_allowed = match probe {
+            Probe::Untried => best.failures == 0 && self.limits.attempts > 1,
+            Probe::LeastFailed => true,
+        };
+        is_allowed.then_some(best.offset)
+    }
+
+    fn least_failed(&mut self) -> Option<Candidate> {
         let new = self.next_untried().map(|offset| Candidate {
             failures: 0,
             offset,
         });
         let redelivery = self.ready.least_failed();
         let candidates = redelivery.into_iter().chain(new);
-        let best = candidates
-            .filter(|record| record.offset < self.tail)
-            .min()?;
-        let is_allowed = match probe {
-            Probe::Untried => best.failures == 0 && self.limits.attempts > 1,
-            Probe::LeastFailed => true,
-        };
-        is_allowed.then_some(best.offset)
+        candidates.filter(|record| record.offset < self.tail).min()
     }
 
     /// [`Self::next_new`], past the records that failed before the group was loaded. Those become due for redelivery.
@@ -295,7 +309,7 @@ impl Group {
 
     /// Whether this record may be handed out now, to a probe or to an ordinary poll.
     fn may_take(&mut self, offset: u64, probe: Option<Probe>) -> bool {
-        if probe.is_some() {
+        if probe.is_some() || self.is_ordered {
             return self.next_for(probe) == Some(offset);
         }
         self.ready.contains(offset) || self.next_new() == Some(offset)
@@ -305,7 +319,9 @@ impl Group {
     fn goes_alone(&self, offset: u64) -> bool {
         let enough = ALONE_AFTER_FAILURES.min(self.limits.attempts.saturating_sub(1));
         let failures = self.failures.get(&offset);
-        failures.is_some_and(|failures| *failures >= enough)
+        // The member at which a record of an ordered group has failed may still nack the rest of that batch. Those nacks
+        // must not meet the claims of the next member.
+        failures.is_some_and(|failures| self.is_ordered || *failures >= enough)
     }
 
     /// How many records of the [`GroupAction::Read`] in flight its poll can take. The driver need not read more.
@@ -519,7 +535,7 @@ impl Group {
     /// Undoes a delivery that never reached a member, or that the member released.
     pub(super) fn give_back(&mut self, offset: u64) {
         if let Some(delivery) = self.delivery_mut(offset) {
-            delivery.attempts -= 1;
+            delivery.attempts = delivery.attempts.saturating_sub(1);
         }
         self.set_state(offset, DeliveryState::Ready);
     }

@@ -9,6 +9,8 @@
 //! progress is one byte string, split into four-byte pieces that go in cells with the offset [`NO_OFFSET`]. Older
 //! releases, which know only failure counts, drop such cells when they read a group, so they neither act on them nor
 //! write outdated ones back. Each number of the stored claims is written as an empty range, for the same reason.
+//! The count of lost records is a cell with the offset [`LOST_OFFSET`], which older releases take for the failure count of
+//! a record that never comes.
 
 #[cfg(test)]
 mod tests;
@@ -27,6 +29,7 @@ use crate::machines::MonoTime;
 
 pub(super) const CELL_BYTES: usize = 12;
 const NO_OFFSET: u64 = u64::MAX;
+const LOST_OFFSET: u64 = u64::MAX - 1;
 /// The format version at the start of the byte string. A string of another version is ignored, which only causes
 /// redeliveries.
 const LAYOUT: u64 = 1;
@@ -58,7 +61,7 @@ impl Progress {
             return progress;
         };
         let end = ends.end_of(generation);
-        let failures = cells(value).filter(|(offset, _)| *offset < end);
+        let failures = cells(value).filter(|(offset, _)| *offset < end.min(LOST_OFFSET));
         progress.failures = failures
             .map(|(offset, mut count)| (offset, count.get_u32_le()))
             .collect();
@@ -78,15 +81,25 @@ impl Progress {
     }
 
     pub(crate) fn encode(&self, position: u64, generation: Generation) -> Bytes {
-        self.encode_with_claims(position, generation, &Claims::default())
+        self.encode_with_claims(position, generation, &Claims::default(), 0)
     }
 
-    fn encode_with_claims(&self, position: u64, generation: Generation, claims: &Claims) -> Bytes {
+    fn encode_with_claims(
+        &self,
+        position: u64,
+        generation: Generation,
+        claims: &Claims,
+        lost: u64,
+    ) -> Bytes {
         let claims = claims.to_numbers();
         let mut value = BytesMut::from(position_value(position, generation));
         for (offset, count) in &self.failures {
             value.put_u64_le(*offset);
             value.put_u32_le(*count);
+        }
+        if lost > 0 {
+            value.put_u64_le(LOST_OFFSET);
+            value.put_u32_le(u32::try_from(lost).unwrap_or(u32::MAX));
         }
         if self.skipped == 0 && self.finished.iter().len() == 0 && claims.is_empty() {
             return value.freeze();
@@ -143,6 +156,12 @@ pub(super) fn stored_claims(value: &[u8], ends: &KnownEnds) -> (Vec<u64>, u64) {
     (claims.collect(), end)
 }
 
+/// The count of lost records that is stored with a position.
+pub(super) fn stored_lost(value: &[u8]) -> u64 {
+    let cell = cells(value).find(|(offset, _)| *offset == LOST_OFFSET);
+    cell.map_or(0, |(_, mut count)| count.get_u32_le().into())
+}
+
 /// Unsigned LEB128.
 fn put_varint(bytes: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
@@ -168,9 +187,11 @@ impl Group {
     /// The value to store for [`GroupAction::WriteCursor`](super::GroupAction::WriteCursor).
     pub fn cursor_value(&self, position: u64, generation: Generation) -> Bytes {
         match &self.cursor.writing {
-            Some(write) => write
-                .progress
-                .encode_with_claims(position, generation, &write.claims),
+            Some(write) => {
+                write
+                    .progress
+                    .encode_with_claims(position, generation, &write.claims, write.lost)
+            }
             None => position_value(position, generation),
         }
     }

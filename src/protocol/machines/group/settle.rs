@@ -59,9 +59,12 @@ impl EntryWrite {
 #[derive(Debug)]
 pub(super) struct CursorWrite {
     /// The position being written; `None` deletes the stored one.
-    position: Option<u64>,
+    pub position: Option<u64>,
     pub progress: Progress,
     pub claims: Claims,
+    pub lost: u64,
+    /// It only records that the group exists, so it is not retried, and its failure does not keep the group in memory.
+    pub is_optional: bool,
     pub waiters: Vec<(u64, AfterWrite)>,
 }
 
@@ -73,6 +76,7 @@ pub(super) struct CursorWriter {
     pub committed: Option<u64>,
     committed_progress: Progress,
     pub committed_claims: Claims,
+    pub committed_lost: u64,
     /// The log may hold a newer position than `committed`, because a write ended with an unknown outcome.
     is_in_doubt: bool,
     /// The latest write failed.
@@ -113,7 +117,12 @@ impl Group {
         let Some(delivery) = self.delivery(offset) else {
             return self.on_repeated_ack(ticket, offset);
         };
-        if delivery.told() == 0 {
+        if self.is_taken_back(offset) {
+            // A late ack counts if it keeps the order, so that a member which is slower than its claims makes progress.
+            if self.follows_unfinished(offset) {
+                return self.answer(ticket, Err(GroupRefusal::ClaimGone));
+            }
+        } else if delivery.told() == 0 {
             return self.answer(ticket, Err(GroupRefusal::NotHandedOut));
         }
         if matches!(delivery.state, DeliveryState::Writing) {
@@ -163,13 +172,19 @@ impl Group {
         delay: Duration,
         attempts: u32,
     ) {
+        // A member that fails may nack its whole batch, which an ordered group has taken back with the first nack.
+        if self.is_taken_back(offset) {
+            return self.answer(ticket, Ok(GroupReply::Settled));
+        }
         if let Err(refusal) = self.check_claim(offset, attempts) {
             return self.answer(ticket, Err(refusal));
         }
-        let is_claimed = self
-            .delivery(offset)
-            .is_some_and(|delivery| matches!(delivery.state, DeliveryState::Claimed { .. }));
-        if is_claimed {
+        if self.is_claimed(offset) {
+            let delay = if delay.is_zero() {
+                self.retry_delay(offset)
+            } else {
+                delay
+            };
             self.owe_again(now, offset, delay);
         }
         self.answer(ticket, Ok(GroupReply::Settled));
@@ -219,6 +234,7 @@ impl Group {
         };
         match (&delivery.state, attempts) {
             (DeliveryState::Writing, _) => Err(GroupRefusal::Busy),
+            _ if self.is_taken_back(offset) && delivery.told() == 0 => Err(GroupRefusal::ClaimGone),
             (_, 0) if delivery.told() == 0 => Err(GroupRefusal::NotHandedOut),
             (_, 0) => Ok(()),
             (DeliveryState::Claimed { .. }, meant) if delivery.attempts == meant => Ok(()),
@@ -232,13 +248,20 @@ impl Group {
             if at > now {
                 return;
             }
-            self.owe_again(now, offset, Duration::ZERO);
+            if self.is_claimed(offset) && self.follows_claim(offset) {
+                // The member has extended the claim of an earlier record, and has not come to this one.
+                self.give_back(offset);
+                self.take_back_after(offset);
+            } else {
+                self.owe_again(now, offset, Duration::ZERO);
+            }
         }
     }
 
     /// Ends a failed delivery: the record is redelivered after `delay`, or dead-lettered if its
     /// attempts are used up.
     pub(super) fn owe_again(&mut self, now: MonoTime, offset: u64, delay: Duration) {
+        self.take_back_after(offset);
         let is_spent = self
             .delivery(offset)
             .is_some_and(|delivery| delivery.attempts >= self.limits.attempts);
@@ -381,7 +404,8 @@ impl Group {
         self.cursor.retry_at = None;
         let is_durable = position == self.cursor.committed
             && progress == self.cursor.committed_progress
-            && claims == self.cursor.committed_claims;
+            && claims == self.cursor.committed_claims
+            && self.lost == self.cursor.committed_lost;
         if position.is_some() && is_durable && !self.cursor.is_in_doubt {
             for (ticket, after) in waiters {
                 self.answer(ticket, Ok(after.reply()));
@@ -392,6 +416,8 @@ impl Group {
             position,
             progress,
             claims,
+            lost: position.map_or(0, |_| self.lost),
+            is_optional: false,
             waiters,
         });
         self.actions
@@ -404,6 +430,8 @@ impl Group {
             position,
             progress,
             claims,
+            lost,
+            is_optional,
             waiters,
         }) = self.cursor.writing.take()
         else {
@@ -416,13 +444,16 @@ impl Group {
                 self.cursor.is_in_doubt = false;
                 self.cursor.committed_progress = progress;
                 self.cursor.committed_claims = claims;
+                self.cursor.committed_lost = lost;
             }
+            Err(_) if is_optional && !self.cursor.is_dirty => self.cursor.has_failed = false,
             Err(failure) => {
                 self.cursor.is_in_doubt |= matches!(
                     failure,
                     CacheFailure::QuorumTimeout | CacheFailure::LeadershipLost
                 );
                 self.cursor.has_progress |= progress != self.cursor.committed_progress
+                    || lost != self.cursor.committed_lost
                     || (self.defers_acks && position != self.cursor.committed);
                 self.cursor.is_dirty = true;
                 self.cursor.retry_at = Some(now + self.limits.write_retry);
@@ -432,7 +463,7 @@ impl Group {
             let result = result.map(|()| after.reply()).map_err(GroupRefusal::Log);
             self.answer(ticket, result);
         }
-        if self.deleting.is_some() {
+        if self.deleting.is_some() && position.is_none() {
             self.on_deleted_cursor(result);
         }
         // After a failure the next write waits for the retry delay, unless requests are waiting for

@@ -4,7 +4,9 @@ use bytes::Bytes;
 
 use super::entry::{restore, KnownEnds};
 use super::progress::Progress;
+use super::queue::QueueGroup;
 use super::*;
+use crate::catalog::queue::QueueSettings;
 use crate::ids::Generation;
 use crate::machines::MonoTime;
 
@@ -19,6 +21,7 @@ pub(super) struct Rig {
     pub now: MonoTime,
     pub base: u64,
     pub tail: u64,
+    pub settings: QueueSettings,
     cursor_writes: usize,
     /// The most records that a read has wanted.
     most_wanted: usize,
@@ -33,6 +36,7 @@ impl Rig {
             now,
             base: 0,
             tail,
+            settings: QueueSettings::default(),
             cursor_writes: 0,
             most_wanted: 0,
         }
@@ -44,6 +48,8 @@ impl Rig {
         let (progress, limits) = (Progress::decode(cursor, &ends), GroupLimits::default());
         self.group = Group::resume(limits, self.now, restored, progress, self.base, self.tail);
         let (value, wall_ms) = (cursor.unwrap_or_default(), wall_ms(self.now));
+        self.group.configure(limits, &self.settings);
+        self.group.restore_lost(value);
         self.group.restore_claims(self.now, wall_ms, value, &ends);
         self.run();
     }
@@ -91,7 +97,7 @@ impl Rig {
     }
 
     /// Probes, and returns the record's offset and delivery attempts.
-    fn probe(&mut self, probe: Probe) -> Option<(u64, u32)> {
+    pub(super) fn probe(&mut self, probe: Probe) -> Option<(u64, u32)> {
         self.group
             .on_probe(self.now, 1, probe, Duration::ZERO, usize::MAX);
         let Some(GroupReply::Records(records)) = self.run() else {
@@ -114,14 +120,14 @@ impl Rig {
     }
 
     /// Stops in order, and starts again after `ms`.
-    fn hand_over(&mut self, ms: u64) {
+    pub(super) fn hand_over(&mut self, ms: u64) {
         self.group.save_claims(self.now, wall_ms(self.now));
         self.run();
         self.now = self.now + Duration::from_millis(ms);
         self.restart();
     }
 
-    fn nack(&mut self, offset: u64, attempts: u32, delay_s: u64) {
+    pub(super) fn nack(&mut self, offset: u64, attempts: u32, delay_s: u64) {
         let delay = Duration::from_secs(delay_s);
         self.ask(GroupOp::Nack {
             offset,

@@ -1,0 +1,119 @@
+//! What a broker asks of a [`Group`] for the work queues of a stream: their settings, the first stored position, and the
+//! count of lost records.
+
+use std::time::Duration;
+
+use super::machine::{Delivery, DeliveryState, Group};
+use super::progress::stored_lost;
+use super::GroupLimits;
+use crate::catalog::queue::{GroupOrder, QueueSettings};
+
+/// The methods of [`Group`] that are internal. A released type promises its own methods to users, but not those of a
+/// trait that they cannot name.
+pub trait QueueGroup {
+    /// Applies a stream's settings over the broker's `limits`. Claims and delays that have begun keep their ends.
+    fn configure(&mut self, limits: GroupLimits, settings: &QueueSettings);
+
+    /// Whether a member has polled the group, or it has a stored position. Any request loads a machine, also for a name
+    /// that is no group.
+    fn exists(&self) -> bool;
+
+    /// Stores the position of a group that has members and has stored none, so that it outlasts a restart. No request
+    /// waits for the write. If it fails, the group is as before, and only another call repeats it.
+    fn store_first_position(&mut self);
+
+    /// Whether [`Self::store_first_position`] has something to do.
+    fn lacks_stored_position(&self) -> bool;
+
+    /// The lowest position that the group has, or that its cursor log may come to have.
+    fn lowest_position(&self) -> u64;
+
+    /// Adds the count of lost records in `value`, the stored position from which the group was just made.
+    fn restore_lost(&mut self, value: &[u8]);
+
+    /// How many records were deleted before the group had finished them, if the log starts at `base`.
+    fn lost_below(&self, base: u64) -> u64;
+}
+
+impl QueueGroup for Group {
+    fn configure(&mut self, limits: GroupLimits, settings: &QueueSettings) {
+        self.limits = GroupLimits {
+            attempts: settings.max_attempts.unwrap_or(limits.attempts),
+            claim: settings.visibility_timeout.unwrap_or(limits.claim),
+            ..limits
+        };
+        self.is_ordered = settings.order == GroupOrder::Shard;
+        self.retry_delays.clone_from(&settings.retry_delays);
+    }
+
+    fn exists(&self) -> bool {
+        self.has_members || self.cursor.committed.is_some()
+    }
+
+    fn store_first_position(&mut self) {
+        if !self.lacks_stored_position() {
+            return;
+        }
+        self.cursor.is_dirty = true;
+        self.write_cursor();
+        if let Some(write) = &mut self.cursor.writing {
+            write.is_optional = write.progress == Default::default();
+        }
+    }
+
+    fn lacks_stored_position(&self) -> bool {
+        let cursor = &self.cursor;
+        let is_pending = cursor.writing.is_some() || cursor.is_dirty || cursor.has_progress;
+        self.has_members && cursor.committed.is_none() && !is_pending && self.deleting.is_none()
+    }
+
+    fn lowest_position(&self) -> u64 {
+        if self.deleting.is_some() {
+            return 0;
+        }
+        let writing = self.cursor.writing.as_ref();
+        let written = writing.map_or(u64::MAX, |write| write.position.unwrap_or(0));
+        self.position.min(written)
+    }
+
+    fn restore_lost(&mut self, value: &[u8]) {
+        let stored = stored_lost(value);
+        self.lost += stored;
+        self.cursor.committed_lost = stored;
+        // A group that retention has overtaken begins to write its new position as it is made.
+        if let Some(write) = &mut self.cursor.writing {
+            write.lost += stored;
+        }
+    }
+
+    fn lost_below(&self, base: u64) -> u64 {
+        if base <= self.base || !self.exists() || self.deleting.is_some() {
+            return self.lost;
+        }
+        let is_owed = |delivery: &&Delivery| !matches!(delivery.state, DeliveryState::Writing);
+        let unsettled = self.open.range(..base).chain(self.redriven.range(..base));
+        let unsettled = unsettled.map(|(_, delivery)| delivery).filter(is_owed);
+        let undelivered = self.next..base.max(self.next);
+        let listed = self.dead.range(undelivered.clone()).copied();
+        let listed = listed.chain(self.redriven.range(undelivered.clone()).map(|(at, _)| *at));
+        let listed = listed
+            .filter(|offset| !self.ahead.contains(*offset))
+            .count() as u64;
+        let new = super::stored::count_outside(&undelivered, &self.ahead) - listed;
+        self.lost + unsettled.count() as u64 + new
+    }
+}
+
+impl Group {
+    /// The delay after a nack that names none. The stream's last delay repeats.
+    pub(super) fn retry_delay(&self, offset: u64) -> Duration {
+        let attempts = self
+            .delivery(offset)
+            .map_or(1, |delivery| delivery.attempts);
+        let delay = self.retry_delays.get(attempts.saturating_sub(1) as usize);
+        delay
+            .or(self.retry_delays.last())
+            .copied()
+            .unwrap_or_default()
+    }
+}
