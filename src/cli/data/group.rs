@@ -33,7 +33,7 @@ pub(crate) enum Group {
     /// List the groups of a stream with their lag and dead letters
     #[command(after_help = HELP)]
     List(Target),
-    /// Show a group's position, lag and dead letters in each shard
+    /// Show a group's position, lag, dead letters and lost records in each shard
     #[command(after_help = HELP)]
     Describe(Named),
     /// Move a group, or create it at a position
@@ -107,7 +107,7 @@ impl Group {
     }
 }
 
-const COLUMNS: [&str; 7] = [
+const COLUMNS: [&str; 8] = [
     "shard",
     "position",
     "end",
@@ -115,6 +115,7 @@ const COLUMNS: [&str; 7] = [
     "in_flight",
     "owed",
     "dead_letters",
+    "lost",
 ];
 
 pub(super) async fn describe(client: &Client, shard: u32, group: &str) -> Result<GroupInfo> {
@@ -164,17 +165,21 @@ pub(super) async fn count_redriven(
     if info.in_flight + info.owed == 0 {
         return Ok(0);
     }
+    let listed = find_listed(client, shard, group).await?;
+    Ok(listed.map_or(0, |listed| listed.redriven))
+}
+
+/// The group as the shard lists it, if the shard has it.
+async fn find_listed(client: &Client, shard: u32, group: &str) -> Result<Option<CountedGroup>> {
     // A prefix of the name sorts before it, and after most other names.
     let mut after = group.to_owned();
     after.pop();
     loop {
         let page = page_after(client, shard, after).await?;
-        if let Some(listed) = page.groups.iter().find(|listed| listed.group == group) {
-            return Ok(listed.redriven);
-        }
+        let listed = page.groups.into_iter().find(|listed| listed.group == group);
         match page.next {
-            Some(next) if next.as_str() < group => after = next,
-            Some(_) | None => return Ok(0),
+            Some(next) if listed.is_none() && next.as_str() < group => after = next,
+            Some(_) | None => return Ok(listed),
         }
     }
 }
@@ -197,6 +202,7 @@ struct Total {
     shards: u32,
     lag: u64,
     dead_letters: u64,
+    lost: u64,
     /// A broker of an earlier release has not counted its dead letters.
     is_uncounted: bool,
     /// The sum of [`unread_lag`] of those shards.
@@ -222,6 +228,7 @@ async fn list(client: &Client, shard: Option<u32>) -> Result<Output> {
             total.shards += 1;
             total.lag += listed.lag;
             total.dead_letters += listed.dead_letters.unwrap_or(0);
+            total.lost += listed.lost;
             total.is_uncounted |= listed.dead_letters.is_none();
             total.unread_lag += unread_lag;
         }
@@ -230,12 +237,12 @@ async fn list(client: &Client, shard: Option<u32>) -> Result<Output> {
     let row = |(group, total): (String, Total)| {
         let lag = total.lag + (whole_stream - total.unread_lag);
         let dead_letters = (!total.is_uncounted).then_some(total.dead_letters);
-        json!({ "group": group, "shards": total.shards, "lag": lag, "dead_letters": dead_letters })
+        json!({ "group": group, "shards": total.shards, "lag": lag, "dead_letters": dead_letters, "lost": total.lost })
     };
     let rows = Vec::from_iter(totals.into_iter().map(row));
     Ok((
         json!({ "groups": rows }),
-        table(&["group", "shards", "lag", "dead_letters"], &rows),
+        table(&["group", "shards", "lag", "dead_letters", "lost"], &rows),
     ))
 }
 
@@ -247,19 +254,16 @@ impl Named {
                 client.bounds(shard).await.map_err(lookup_error)?.start,
                 describe(client, shard, &self.group).await?,
             );
-            // A group that has only been polled has no position yet.
-            let exists = it.committed.is_some()
-                || it.dead_letters > 0
-                || groups_of(client, shard)
-                    .await?
-                    .iter()
-                    .any(|it| it.group == self.group);
+            let listed = find_listed(client, shard, &self.group).await?;
+            // A group that is only named in keep-for has no position yet.
+            let exists = it.committed.is_some() || it.dead_letters > 0 || listed.is_some();
             let position = it.committed.unwrap_or(0).max(oldest);
-            let redriven = count_redriven(client, shard, &self.group, &it).await?;
+            let redriven = listed.as_ref().map_or(0, |listed| listed.redriven);
+            let lost = listed.map_or(0, |listed| listed.lost);
             let lag = it.tail.saturating_sub(position) + redriven;
             let row = json!({
                 "shard": shard, "position": it.committed, "end": it.tail, "lag": lag,
-                "in_flight": it.in_flight, "owed": it.owed, "dead_letters": it.dead_letters,
+                "in_flight": it.in_flight, "owed": it.owed, "dead_letters": it.dead_letters, "lost": lost,
             });
             Ok((exists, row))
         })

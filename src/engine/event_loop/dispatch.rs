@@ -208,6 +208,11 @@ impl<H: Host> EventLoop<H> {
             request,
             room,
         };
+        if request.work.adds_events() {
+            if let Err(failure) = self.groups.check_backlog(cx, caches, &shard) {
+                return cx.reply(ticket, Err(failure));
+            }
+        }
         let accepted = match request.work {
             Work::Append(payloads, publishers) => {
                 logs.handle_append(cx, ticket, &shard, generation, &payloads, &publishers)
@@ -438,6 +443,9 @@ impl<H: Host> EventLoop<H> {
                         self.logs.handle_readable(cx, log);
                         self.groups.retry_waiting(cx, &mut self.caches);
                     }
+                }
+                Reader::GroupAge { log, offset } => {
+                    self.groups.ages.handle_read(cx, log, offset, read)
                 }
                 Reader::Cache { read: id } => {
                     self.caches.handle_read(&mut leader.with(cx), id, read)

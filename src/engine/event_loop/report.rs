@@ -55,7 +55,7 @@ impl<H: Host> EventLoop<H> {
         self.copy_totals();
         self.answer_inquiries(&mut tally);
         self.leader.report(&self.cx, &tally.leader);
-        if let Some(groups) = &tally.groups {
+        if let Some(groups) = tally.groups.take() {
             groups.report(&self.cx);
         }
         self.count_shards();

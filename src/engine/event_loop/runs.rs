@@ -113,10 +113,12 @@ impl<H: Host> EventLoop<H> {
             payloads,
             publishers,
         } = entry;
-        if let Err(failure) =
+        let has_room = self.groups.check_backlog(cx, &mut self.caches, shard);
+        let appended = has_room.and_then(|()| {
             self.logs
                 .handle_append(cx, ticket, shard, *generation, payloads, publishers)
-        {
+        });
+        if let Err(failure) = appended {
             cx.reply(ticket, Err(failure));
         }
     }

@@ -221,6 +221,7 @@ impl<H: Host> EventLoop<H> {
     /// A round of housekeeping: checks the slow deadlines. Work for every shard belongs in [`Self::housekeep_shards`].
     fn housekeep(&mut self) {
         self.links.survey(&mut self.cx);
+        self.links.tell_group_names(&mut self.cx);
         self.account_for_tenants();
         self.check_isolation();
         self.cx.log_trims();
@@ -245,6 +246,9 @@ impl<H: Host> EventLoop<H> {
     fn housekeep_shards(&mut self, slice: &Slice) {
         let logs = self.cx.logs_of_shards(&slice.shards);
         self.repair_stuck_replicas(&slice.shards);
+        // The groups come first, so that retention follows their positions in the same turn.
+        self.groups
+            .housekeep_shards(&mut self.leader.with(&mut self.cx), &mut self.caches, slice);
         self.logs
             .housekeep(&mut self.leader.with(&mut self.cx), &logs);
         if slice.is_last {

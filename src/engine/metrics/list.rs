@@ -285,6 +285,9 @@ metrics! {
         gauge_per_core storage_headroom_bytes "storage_headroom_bytes" "Free bytes on the core's disk beyond reserve-bytes and one segment.";
         gauge_per_core group_lag_records "group_lag_records" "The largest lag of a consumer group led here, updated every 5 s; /lag names the groups.";
         gauge_per_core group_dead_letter_records "group_dead_letter_records" "Dead letters of the consumer groups led here, updated every 5 s; `felix-uring group list` names the groups.";
+        counter group_lost_records "group_lost_records_total" "Records that retention or a trim deleted before a consumer group had finished them; the log names the groups.";
+        gauge_per_core queue_backlog_percent "queue_backlog_percent" "The backlog of the fullest shard led here, as a percentage of its stream's max-backlog-bytes.";
+        counter queue_refused_batches "queue_refused_batches_total" "Batches of publishes that were refused because a shard had reached max-backlog-bytes.";
         counter storage_scrubbed_bytes "storage_scrubbed_bytes_total" "Bytes that the scrub has verified.";
         gauge storage_owed_bytes "storage_owed_bytes" "Disk space that is due to be reclaimed by freeing or rewriting segments. If it keeps growing, the disk will fill.";
         gauge upkeep_lagging_cores "upkeep_lagging_cores" "Cores whose disk space due to be reclaimed has grown by 256 MiB and not fallen for 30 s.";

@@ -12,7 +12,7 @@ use serde::{Serialize, Serializer};
 use serde_json::{json, Value};
 
 /// Followers, and groups, in one answer; the worst come first.
-const MAX_ROWS: usize = 20_000;
+pub(crate) const MAX_ROWS: usize = 20_000;
 const MAX_SUBSCRIBERS: usize = 20;
 /// How long an answer waits to be fetched, and how long it is repeated afterwards.
 const KEPT_FOR: Duration = Duration::from_secs(15);

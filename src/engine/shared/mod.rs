@@ -3,6 +3,7 @@
 
 mod agreement;
 mod disk_pace;
+pub(crate) mod groups;
 mod inquiries;
 pub mod lag;
 mod notices;
@@ -16,6 +17,7 @@ mod writers;
 
 pub use agreement::SharedAgreement;
 pub use disk_pace::{CorePace, WriteCounts};
+pub use groups::render_groups;
 pub use process::ProcessUsage;
 pub use snapshot::{
     AcceptedPeersSnapshot, BehindSnapshot, CatalogSnapshot, CertificateConnections, CoreSnapshot,

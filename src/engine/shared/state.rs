@@ -91,6 +91,7 @@ pub struct SharedState {
     sizes: Mutex<Inquiry<CoreSizes>>,
     logs: Mutex<Inquiry<Vec<(String, Value)>>>,
     pub usage: super::usage::Usage,
+    pub(crate) groups: super::groups::GroupDirectory,
     /// The revision of the catalog that each core serves.
     served: Vec<AtomicU64>,
     /// The revision of the copy of etcd's catalog in the data directory; 0 without one.
@@ -120,6 +121,7 @@ impl SharedState {
             sizes: Mutex::default(),
             logs: Mutex::default(),
             usage: Default::default(),
+            groups: Default::default(),
             saved: AtomicU64::new(0),
             served: (0..info.cores).map(|_| AtomicU64::new(0)).collect(),
             is_full: (0..info.cores).map(|_| AtomicBool::new(false)).collect(),

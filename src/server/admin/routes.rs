@@ -161,6 +161,7 @@ fn metrics_text(state: &SharedState) -> String {
     text.push_str(&ProcessUsage::read().render());
     text.push_str(&state.metrics().render());
     text.push_str(&state.usage.render());
+    text.push_str(&felix_uring_engine::shared::render_groups(state));
     text
 }
 

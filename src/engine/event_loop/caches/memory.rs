@@ -92,6 +92,13 @@ impl Caches {
         self.memory.stored_groups.has_room(tenant, cap)
     }
 
+    /// Whether a group that has finished nothing may be stored. Those get half of the places, so that throwaway groups
+    /// leave room for the others.
+    pub(crate) fn has_room_for_new_group(&self, cx: &Context<impl Host>, tenant: Tenant) -> bool {
+        let cap = cx.cap(MAX_STORED_GROUPS_PER_CORE / 2);
+        self.memory.stored_groups.has_room(tenant, cap)
+    }
+
     /// Updates the totals. Values beyond their bound are evicted from the tenant that holds most.
     pub(super) fn account(&mut self, cx: &Context<impl Host>, log: LogRef) {
         let (Some(cache), totals) = (self.caches.get_mut(&log), &mut self.memory) else {

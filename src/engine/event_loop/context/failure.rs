@@ -1,9 +1,18 @@
 //! Why the engine has not done some work, or does not know its outcome.
 
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::{Mutex, PoisonError};
+
 use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::machines::cache::CacheFailure;
 use felix_uring_protocol::machines::outcome::PeerCode;
-use felix_uring_protocol::wire::client::Refusal;
+use felix_uring_protocol::wire::client::{ErrorCode, Refusal};
+
+/// How long a publisher is asked to wait for the workers of a full queue.
+const BACKLOG_WAIT_MS: u64 = 250;
+/// So much of a group's name leaves room for the remedy in a peer's error detail.
+const SHOWN_NAME_BYTES: usize = 128;
 
 /// The failure of work of any kind. No other package can name this type, so it may get new variants.
 ///
@@ -37,6 +46,45 @@ pub enum Failure {
     OldFollower,
     /// A refusal that concerns keys and their values, such as a counter's overflow.
     Keyed(CacheFailure),
+    Backlog(FullBacklog),
+}
+
+/// The shard keeps as many bytes for a group as `max_backlog_bytes` allows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FullBacklog {
+    group: &'static String,
+    /// The group's first unfinished record, if that is a dead letter.
+    dead_letter: Option<u64>,
+}
+
+impl FullBacklog {
+    pub(crate) fn new(group: &str, dead_letter: Option<u64>) -> Self {
+        // A failure is copied and crosses cores, so it cannot own the name. Only the catalog names these groups.
+        static NAMES: Mutex<BTreeSet<&'static String>> = Mutex::new(BTreeSet::new());
+        let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
+        let shown = group[..group.floor_char_boundary(SHOWN_NAME_BYTES)].to_owned();
+        let known = names.get(&shown).copied();
+        let group = known.unwrap_or_else(|| Box::leak(Box::new(shown)));
+        names.insert(group);
+        Self { group, dead_letter }
+    }
+}
+
+impl fmt::Display for FullBacklog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let group = self.group;
+        f.write_str("the shard's backlog has reached max-backlog-bytes, because ")?;
+        match self.dead_letter {
+            Some(offset) => write!(
+                f,
+                "the group {group:?} has a dead letter at offset {offset}; redrive or discard it, or raise the limit"
+            ),
+            None => write!(
+                f,
+                "the group {group:?} has not finished it; start or add workers, raise the limit, or remove the group from keep-for"
+            ),
+        }
+    }
 }
 
 impl Failure {
@@ -49,7 +97,11 @@ impl Failure {
 
     /// The refusal that a client gets. `is_write` says whether its request changes anything.
     pub(crate) fn to_client(self, is_write: bool) -> Refusal {
-        CacheFailure::from(self).to_client(is_write)
+        match self {
+            Self::Backlog(full) => Refusal::new(ErrorCode::Overloaded, full.to_string())
+                .with_retry_after_ms(BACKLOG_WAIT_MS),
+            _ => CacheFailure::from(self).to_client(is_write),
+        }
     }
 
     /// The error code and detail for the broker that has forwarded the request.
@@ -91,7 +143,7 @@ impl From<Failure> for CacheFailure {
         match failure {
             Failure::Moved => Self::Moved,
             Failure::NotReady => Self::NotReady,
-            Failure::Overloaded => Self::Overloaded,
+            Failure::Overloaded | Failure::Backlog(_) => Self::Overloaded,
             Failure::Full(limit) => Self::Full(limit),
             Failure::NeedsRoom(bytes) => Self::NeedsRoom(bytes),
             Failure::DiskFull => Self::DiskFull,

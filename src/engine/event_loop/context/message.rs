@@ -194,6 +194,14 @@ impl Work {
         }
     }
 
+    /// Whether it appends records that the groups of a stream are given.
+    pub(crate) fn adds_events(&self) -> bool {
+        matches!(
+            self,
+            Self::Append(..) | Self::Stream(StreamOp::Produce(_) | StreamOp::Append { .. }, _)
+        )
+    }
+
     /// Whether its caller waits only for a limited time, and repeats it after a refusal.
     pub(crate) fn has_timeout(&self) -> bool {
         matches!(

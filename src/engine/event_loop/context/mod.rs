@@ -13,6 +13,7 @@ mod floors;
 mod former;
 mod gather;
 mod held;
+mod kept;
 mod message;
 mod meters;
 mod publishers;
@@ -46,7 +47,7 @@ use crate::transport::{ConnId, StreamId};
 pub(super) use answers::Room;
 pub(super) use event_chunk::{EventChunk, EventChunks, EventFields};
 pub(super) use exchange::Ticket;
-pub(super) use failure::Failure;
+pub(super) use failure::{Failure, FullBacklog};
 pub(super) use gather::BatchWaiter;
 pub(super) use message::{
     of_public, GroupWork, Inspection, Listing, Read, ReadRequest, Reply, Request, Response,
@@ -109,6 +110,7 @@ pub struct Context<H: Host> {
     gathering: gather::Gathering,
     held: held::Held,
     io: storage::LogIo,
+    kept: kept::Kept,
     retention: retention::State,
     runs: runs::Runs,
     writers: writers::Writers,
@@ -158,6 +160,7 @@ impl<H: Host> Context<H> {
             mono: MonoTime::ZERO,
             wall_us: host.wall_us(),
             agreed: agreement::Agreed::new(setup.agreement, now, host.wall_us()),
+            kept: kept::Kept::default(),
             retention: retention::State::default(),
             runs: runs::Runs::default(),
             writers: writers::Writers::default(),

@@ -99,6 +99,11 @@ pub(crate) enum Reader {
         log: LogRef,
         serial: u64,
     },
+    /// For the time of a group's oldest unfinished record.
+    GroupAge {
+        log: LogRef,
+        offset: u64,
+    },
     Cache {
         read: u64,
     },
@@ -266,7 +271,10 @@ impl<H: Host> Context<H> {
         labels: &[(usize, &[u8])],
         writer: Writer,
     ) -> Result<Range<u64>, AppendError> {
-        self.write_at(log, (generation, self.stamp_us()), records, labels, writer)
+        let stamp = (generation, self.stamp_us());
+        let offsets = self.write_at(log, stamp, records.clone(), labels, writer)?;
+        self.kept.on_appended(log, &offsets, records);
+        Ok(offsets)
     }
 
     /// The same for records that have their time.

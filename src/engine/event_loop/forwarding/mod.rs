@@ -323,7 +323,7 @@ impl Forwards {
             Err(Failure::LeadershipLost) => SendResult::Unknown(UnknownCause::Disconnect),
             // The route is looked up again.
             Err(Failure::Moved) => SendResult::Error(PeerError::bare(PeerCode::StaleRoute)),
-            Err(failure @ (Failure::NeedsRoom(_) | Failure::OVERFLOW)) => {
+            Err(failure @ (Failure::NeedsRoom(_) | Failure::Backlog(_) | Failure::OVERFLOW)) => {
                 return self.give_up(cx, id, ForwardFailure::Declined(failure))
             }
             Err(failure) => {

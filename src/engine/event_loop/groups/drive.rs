@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use felix_uring_protocol::machines::cache::{CacheLog, CacheRequest, Operation};
 use felix_uring_protocol::machines::group::entry::{dead_key, DeadEntry};
+use felix_uring_protocol::machines::group::queue::QueueGroup;
 use felix_uring_protocol::machines::group::{Group, GroupAction, GroupRefusal, GroupReply};
 use felix_uring_protocol::machines::stream::{into_events, Label};
 use felix_uring_protocol::machines::MonoTime;
@@ -148,6 +149,7 @@ impl Groups {
         reply: Reply,
     ) {
         let result = reply.map(drop);
+        self.keeping.on_group_write(cx, &key.0);
         if let (GroupWrite::Entry { is_dead: true, .. }, Ok(())) = (write, result) {
             cx.metrics.group_dead_letters.inc();
         }
@@ -164,6 +166,13 @@ impl Groups {
             GroupWrite::Cursor => group.on_cursor_written(now, result),
             GroupWrite::Entry { offset, .. } => group.on_entry_written(now, offset, result),
         });
+        // A group that was deleted counts its losses from nothing again.
+        if let Some(running) = self
+            .get_mut(key)
+            .filter(|running| !running.machine.exists())
+        {
+            running.counted_lost = 0;
+        }
     }
 
     /// More of a log may be readable, or less of it kept: polls that wait for records go on.
@@ -194,7 +203,7 @@ fn deliver(group: &mut Group, now: MonoTime, batch: ReadBatch) {
     group.on_labelled(now, batch.first_offset, records, Label::of_each(&batch));
 }
 
-fn write(log: CacheLog, key: Arc<str>, value: Option<Bytes>) -> Work {
+pub(super) fn write(log: CacheLog, key: Arc<str>, value: Option<Bytes>) -> Work {
     let ttl_ms = None;
     let operation = value.map_or(Operation::Delete, |value| Operation::Put { value, ttl_ms });
     Work::GroupWrite(log, CacheRequest { key, operation })

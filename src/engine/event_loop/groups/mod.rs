@@ -10,10 +10,15 @@
 //! Bounds: groups of a core, the records they hold together, and requests that wait for the logs to
 //! be loaded. Past its share of any of them, a tenant's requests are refused, unless [`room`] can drop unused groups.
 
+mod ages;
 mod drive;
+mod keep;
+mod losses;
 mod reads;
 mod report;
 mod room;
+mod stored;
+mod tally;
 mod wakeups;
 
 use std::collections::BTreeMap;
@@ -26,17 +31,20 @@ use felix_uring_protocol::limits::{Limit, MAX_GROUP_HELD_PER_CORE};
 use felix_uring_protocol::machines::cache::{CacheFailure, CacheLog};
 use felix_uring_protocol::machines::group::entry::{restore, KnownEnds};
 use felix_uring_protocol::machines::group::progress::Progress;
-use felix_uring_protocol::machines::group::{Group, GroupAction, GroupRefusal};
+use felix_uring_protocol::machines::group::queue::QueueGroup;
+use felix_uring_protocol::machines::group::{Group, GroupAction, GroupOp, GroupRefusal};
 use felix_uring_protocol::machines::replication::leader::Readable;
 use felix_uring_protocol::machines::shares::{Pool, Tenant};
 use storage_uring::LogRef;
 
 use super::caches::Caches;
-use super::context::{Alarm, Context, Failure, GroupKey, GroupWork, Slots, Ticket};
+use super::context::{
+    Alarm, Context, Failure, GroupKey, GroupWork, Response, Slice, Slots, Ticket,
+};
 use super::host::{Decision, Host, Storage};
 use super::replication::Leading;
 
-pub(super) use report::GroupTally;
+pub(super) use tally::GroupTally;
 
 /// Requests of one core that wait for the logs of their groups, and for how long.
 const MAX_WAITING: usize = 1024;
@@ -44,7 +52,7 @@ const MAX_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(crate) struct Groups {
-    /// When the gauge of the largest lag is updated next.
+    /// When the metrics of the groups are updated next.
     lag_due: felix_uring_protocol::machines::MonoTime,
     shards: NameMap<Arc<ShardId>, BTreeMap<Arc<str>, Running>>,
     wakeups: wakeups::Wakeups,
@@ -63,6 +71,11 @@ pub(crate) struct Groups {
     kept_bytes: usize,
     /// No group could make room since the last housekeeping, so none is looked for.
     are_all_in_use: bool,
+    /// Groups that were deleted lately, with the time until which other shards may still name them.
+    deleted: NameMap<Arc<ShardId>, BTreeMap<Arc<str>, Instant>>,
+    keeping: keep::Keeping,
+    losses: losses::Losses,
+    pub ages: ages::Ages,
 }
 
 struct Running {
@@ -78,6 +91,8 @@ struct Running {
     alarm: Alarm,
     /// Its entry in `wakeups`.
     wakes_at_base: Option<u64>,
+    /// The part of its lost records that the metric has counted, here or on an earlier leader.
+    counted_lost: u64,
 }
 
 pub(crate) struct GroupRequest {
@@ -97,7 +112,7 @@ impl Groups {
         request: GroupRequest,
     ) {
         match self.open(cx, caches, &request.key, request.generation) {
-            Ok(Some(log)) => self.serve(cx, log, request),
+            Ok(Some(log)) => self.serve(cx, caches, log, request),
             Ok(None) if self.may_wait(cx, &request.key.0) => self.waiting.push(request),
             Ok(None) => cx.reply(request.ticket, Err(Failure::NotReady)),
             Err(failure) => cx.reply(request.ticket, Err(failure)),
@@ -139,13 +154,20 @@ impl Groups {
         for kind in [CacheLog::Cursors, CacheLog::DeadLetters] {
             is_loaded &= caches.load(cx, &(Arc::clone(shard), kind))?;
         }
-        if !is_loaded || self.ending.contains_key(key) {
+        if !is_loaded {
+            return Ok(None);
+        }
+        // Once loaded, the group moves its position past what it has lost.
+        self.count_losses(cx, caches, shard, log);
+        if self.ending.contains_key(key) {
             return Ok(None);
         }
         let tenant = self.check_room(cx, caches, key).map_err(Failure::Full)?;
         self.last_serial += 1;
+        let machine = restore_group(cx, caches, key, log)?;
         let running = Running {
-            machine: restore_group(cx, caches, key, log)?,
+            counted_lost: machine.lost_below(0),
+            machine,
             ahead: reads::ReadAhead::default(),
             tenant,
             held: 0,
@@ -162,18 +184,33 @@ impl Groups {
         Ok(Some(log))
     }
 
-    fn serve(&mut self, cx: &mut Leading<impl Host>, log: LogRef, request: GroupRequest) {
+    fn serve(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        caches: &Caches,
+        log: LogRef,
+        request: GroupRequest,
+    ) {
         let (ticket, key) = (request.ticket, request.key);
         let is_poll = request.op.is_poll();
         let (tenant, cap) = (cx.tenant(&key.0.tenant), cx.cap(MAX_GROUP_HELD_PER_CORE));
         if is_poll && !self.make_room(cx, &key, |groups| groups.held.has_room(tenant, cap)) {
             return cx.reply(ticket, Err(Failure::Full(Limit::GroupRecords)));
         }
+        if let GroupWork::Op(op @ (GroupOp::Seek { .. } | GroupOp::Delete)) = &request.op {
+            if !self.keeping.hold_for_rewind(cx, log, &key) {
+                return cx.reply(ticket, Ok(Response::Group(Err(GroupRefusal::Busy))));
+            }
+            if *op == GroupOp::Delete {
+                self.prepare_deletion(cx, &key, log);
+            }
+        }
         let number = self.requests.insert(ticket);
         if is_poll {
             self.polls.insert(ticket, (key.clone(), number));
         }
         let (base, end) = (cx.oldest(log), cx.readable(log).end());
+        let mut is_unstored = false;
         self.drive(cx, &key, |group, now| {
             group.on_bounds(now, base, end);
             match request.op {
@@ -186,7 +223,41 @@ impl Groups {
                     group.on_probe(now, number, probe, visibility, request.room)
                 }
             }
+            is_unstored = group.lacks_stored_position();
         });
+        if is_unstored {
+            self.store_first_position(cx, caches, &key);
+        }
+    }
+
+    /// A group exists from its first poll. Without room it lives in memory only, and each sweep tries again.
+    fn store_first_position(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        caches: &Caches,
+        key: &GroupKey,
+    ) {
+        if stored::may_store_new_group(cx, caches, &key.0) {
+            self.drive(cx, key, |group, _| group.store_first_position());
+        }
+    }
+
+    /// A deletion resets the group's count of lost records, so the metric takes what it lacks first.
+    fn prepare_deletion(
+        &mut self,
+        cx: &Leading<impl Host>,
+        key @ (shard, group): &GroupKey,
+        log: LogRef,
+    ) {
+        self.note_deletion(cx, key);
+        if let Some(running) = self
+            .shards
+            .get_mut(shard)
+            .and_then(|groups| groups.get_mut(group))
+        {
+            self.losses
+                .count_running(cx, (shard, group), running, cx.oldest(log));
+        }
     }
 
     /// What a cancelled poll would have claimed is left to the others.
@@ -221,6 +292,31 @@ impl Groups {
         let now = cx.now;
         self.refuse_waiting(cx, Failure::NotReady, |it| now >= it.since + MAX_WAIT);
         self.are_all_in_use = false;
+        self.forget_deletions(cx);
+    }
+
+    /// Counts losses, moves the holds on retention, and stores new groups, in the streams of a slice that are led here.
+    pub(super) fn housekeep_shards(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        caches: &mut Caches,
+        slice: &Slice,
+    ) {
+        for shard in &slice.shards {
+            let Some(log) = stored::led_stream(cx, shard) else {
+                continue;
+            };
+            self.count_losses(cx, caches, shard, log);
+            self.follow_kept_groups(cx, caches, shard, log);
+            let groups = self.shards.get(shard).into_iter().flatten();
+            let unstored = groups.filter(|(_, running)| running.machine.lacks_stored_position());
+            for group in Vec::from_iter(unstored.map(|(group, _)| Arc::clone(group))) {
+                self.store_first_position(cx, caches, &(Arc::clone(shard), group));
+            }
+        }
+        if slice.is_last {
+            self.keeping.report(cx);
+        }
     }
 
     /// The broker stops: polls no longer wait for records, and acks and claims are stored at once.
@@ -263,6 +359,9 @@ impl Groups {
     }
 
     pub(super) fn handle_catalog(&mut self, cx: &mut Leading<impl Host>, caches: &mut Caches) {
+        self.keeping.handle_catalog(cx);
+        self.losses.handle_catalog(cx);
+        self.ages.handle_catalog(cx);
         for key in self.all() {
             let route = cx.routes.shard(&key.0).filter(|route| route.is_local);
             let led = route.map(|it| it.generation).zip(cx.find_main_log(&key.0));
@@ -271,6 +370,8 @@ impl Groups {
                 continue;
             };
             running.generation = generation;
+            let settings = cx.queue_settings(&key.0);
+            running.machine.configure(cx.settings.groups, settings);
             let (base, end) = (cx.oldest(log), cx.readable(log).end());
             if running.machine.is_awaited() {
                 self.drive(cx, &key, |group, now| group.on_bounds(now, base, end));
@@ -286,6 +387,8 @@ impl Groups {
         if self.shards.get(shard).is_some_and(BTreeMap::is_empty) {
             self.shards.remove(shard);
         }
+        self.losses
+            .count_running(cx, (shard, group), &mut running, 0);
         self.running.release(running.tenant, 1);
         self.held.release(running.tenant, running.held);
         self.kept_bytes -= running.ahead.kept_bytes();
@@ -353,7 +456,9 @@ fn restore_group(
     let limits = cx.settings.groups;
     let progress = Progress::decode(cursor, &ends);
     let mut machine = Group::resume(limits, cx.mono, restored, progress, base, end);
+    machine.configure(limits, cx.queue_settings(shard));
     if let Some(value) = cursor {
+        machine.restore_lost(value);
         machine.restore_claims(cx.mono, wall_ms(cx), value, &ends);
     }
     if cx.settings.defers_group_acks {

@@ -26,6 +26,8 @@ impl Groups {
         let is_stored = cursors
             .and_then(|it| it.values())
             .is_some_and(|it| it.contains(group));
+        // Publishers depend on the groups that a stream keeps its records for, so those are never locked out.
+        let is_kept = cx.queue_settings(shard).keep_for.contains(&**group);
         let places = cx.cap(MAX_GROUPS_PER_CORE);
         // Twice what stops polls, so that a group can still be restored to have its records settled.
         let records = cx.cap(2 * MAX_GROUP_HELD_PER_CORE);
@@ -33,7 +35,7 @@ impl Groups {
             Err(Limit::Groups)
         } else if !self.make_room(cx, key, |groups| groups.held.has_room(tenant, records)) {
             Err(Limit::GroupRecords)
-        } else if !is_stored && !caches.has_room_for_group(cx, tenant) {
+        } else if !is_stored && !is_kept && !caches.has_room_for_group(cx, tenant) {
             Err(Limit::StoredGroups)
         } else {
             Ok(tenant)

@@ -5,6 +5,7 @@
 
 mod fences;
 mod fetches;
+mod group_names;
 mod link;
 mod liveness;
 mod places;
@@ -51,6 +52,7 @@ pub(super) enum Requester {
     Leader(u64),
     Survey,
     Usage,
+    GroupNames,
     Fence(u64),
     Fetch(u64),
     RunProbe(RunKind, ConnectionEpoch),
@@ -97,6 +99,7 @@ pub(super) struct Links {
     /// On core 0.
     surveyor: Option<survey::Surveyor>,
     usage: usage::UsageQuestions,
+    group_names: group_names::Sender,
     fences: fences::Fences,
     fetches: fetches::Fetches,
 }
@@ -331,6 +334,7 @@ impl Links {
                         }),
                         // A peer with the same retention limits leaves them out of its answer.
                         Requester::Usage => survey(cx.agreed.latest.policy.own.digest),
+                        Requester::GroupNames => self.group_names.encode(correlation),
                         // A run is never queued; see `send_run`.
                         Requester::Run(_) => None,
                         Requester::RunProbe(kind, _) => kind.probe(correlation).parts().ok(),
@@ -359,6 +363,7 @@ impl Links {
                         }
                     }
                     Requester::Usage => self.usage.handle_answer(cx, link.machine.peer(), result),
+                    Requester::GroupNames => self.group_names.handle_answer(link.machine.peer()),
                     Requester::Run(token) => return Some((token, ForwardEvent::RunEnded(result))),
                     Requester::RunProbe(kind, epoch) => {
                         if let Some(conn) = link.conn.as_mut().filter(|conn| conn.epoch == epoch) {

@@ -50,7 +50,8 @@ pub(super) struct Obstacles {
 /// Retention or a head trim would delete the records below this offset.
 fn due(cx: &Leading<impl Host>, log: LogRef) -> u64 {
     let floor = cx.floor(log).map_or(0, |_| cx.oldest(log));
-    cx.storage.retention_due(log).max(floor)
+    let expired = cx.storage.retention_due(log);
+    expired.min(cx.kept_from(log)).max(floor)
 }
 
 fn view(cx: &Leading<impl Host>, log: LogRef) -> CarryView {
@@ -126,7 +127,7 @@ impl Indexed {
     /// Tells the storage what it must keep. Copies do not count towards a byte limit: a state larger than
     /// the limit would push out every event.
     pub(super) fn hold_retention(&self, cx: &Context<impl Host>, log: LogRef) {
-        cx.storage.hold_retention(log, self.carry.hold());
+        cx.hold_retention(log, self.carry.hold());
         let copied = self.index.copied_bytes(cx.storage.base(log));
         cx.storage.exempt_from_limit(log, copied);
     }
@@ -161,7 +162,7 @@ impl Logs {
             let base = cx.storage.base(*log);
             match indexed.carry.hold() {
                 u64::MAX if !indexed.carry.is_checkpoint_due(&indexed.index, base) => {
-                    cx.storage.hold_retention(*log, u64::MAX)
+                    cx.hold_retention(*log, u64::MAX)
                 }
                 _ => held.push(*log),
             }
@@ -176,8 +177,9 @@ impl Logs {
         let retention = cx.storage.retention(log);
         let indexed = self.indexes.by_log.get(&log);
         let has_obstacle = indexed.is_some_and(|indexed| indexed.carry.obstacle().is_some());
-        let awaits_commit = cx.storage.retention_due(log) > retention.below;
-        if retention.bytes == 0 || has_obstacle || awaits_commit {
+        // Retention waits for the commit offset, and for the groups that the stream keeps its records for.
+        let is_waiting = cx.storage.retention_due(log) > retention.below.min(cx.kept_from(log));
+        if retention.bytes == 0 || has_obstacle || is_waiting {
             return None;
         }
         let base = cx.storage.base(log);

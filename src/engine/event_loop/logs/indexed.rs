@@ -104,7 +104,7 @@ impl Indexed {
         (self.undos, self.base) = (cx.storage.undos(), cx.storage.base(log));
         (self.read, self.reads_to_start) = (None, false);
         (self.carry, self.carry_read) = (Carry::default(), None);
-        cx.storage.hold_retention(log, self.carry.hold());
+        cx.hold_retention(log, self.carry.hold());
     }
 
     /// It may know of records that a full disk has taken back.
@@ -118,7 +118,7 @@ impl Indexed {
     fn keep_from(&mut self, cx: &mut Context<impl Host>, log: LogRef, at: u64) {
         self.index.add_backlog(cx.plain_tail(log).take_backlog());
         if self.carry.on_needed(at) {
-            cx.storage.hold_retention(log, at);
+            cx.hold_retention(log, at);
         }
     }
 

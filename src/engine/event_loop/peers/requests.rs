@@ -106,6 +106,9 @@ impl<H: Host> PeerStream<'_, H> {
                 };
                 return self.answer_extension(&answer);
             }
+            Ok(Extension::GroupNames { correlation, names }) => {
+                return self.take_group_names(correlation, &names)
+            }
             Ok(Extension::MultiPublishProbe(id) | Extension::HandlePublishProbe(id)) => {
                 return self.send(&publish_ok_frame(id, Offset(1), Offset(0)));
             }
@@ -151,6 +154,19 @@ impl<H: Host> PeerStream<'_, H> {
             Err(error) => error,
         };
         self.refuse_unreadable(kind, id, error);
+    }
+
+    fn take_group_names(&mut self, id: CorrelationId, names: &[u8]) {
+        let Some(names) = felix_uring_protocol::machines::group::names::decode(names) else {
+            let refusal = (PeerCode::Malformed, "the names of the groups do not decode");
+            return self.refuse(Kind::ReplicateRecords, id, refusal);
+        };
+        // Only the brokers of the catalog get a place in the directory, which bounds it.
+        let peer = self.conn.peer_name();
+        if self.cx.routes.node_by_id(&peer).is_some() {
+            self.cx.state.groups.on_peer_names(peer, names, self.cx.now);
+        }
+        self.send(&replicate_ok_frame(id, Offset(0)));
     }
 
     pub(super) fn refuse_unreadable(&mut self, kind: Kind, id: CorrelationId, error: BodyError) {
@@ -337,6 +353,9 @@ impl<H: Host> PeerStream<'_, H> {
                     Offset(0),
                     &detail,
                 ));
+            }
+            Err(Failure::Backlog(full)) => {
+                self.refuse(kind, correlation, (PeerCode::Overload, &full.to_string()))
             }
             Err(failure) if is_publish || kind == Kind::ReplicateRecords => {
                 self.refuse(kind, correlation, refusal_of_write(failure))

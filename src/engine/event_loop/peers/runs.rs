@@ -10,7 +10,7 @@ use felix_uring_protocol::auth::Grant;
 use felix_uring_protocol::catalog::StreamRoute;
 use felix_uring_protocol::ids::{CorrelationId, ShardKind};
 use felix_uring_protocol::limits::Limit;
-use felix_uring_protocol::machines::outcome::Appended;
+use felix_uring_protocol::machines::outcome::{Appended, PeerCode};
 use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{
@@ -241,6 +241,13 @@ impl<H: Host> PeerStream<'_, H> {
                     first_offset: offsets.first,
                 },
             },
+            Err(Failure::Backlog(full)) => {
+                let code = PeerCode::Overload;
+                self.count_refusal(code);
+                let detail = Text::shortened(&full.to_string());
+                let outcome = EntryOutcome::Refused { code, detail };
+                EntryAnswer { id, outcome }
+            }
             Err(failure) => self.deny(id, Denial::Refuse(refusal_of_write(failure))),
         }
     }

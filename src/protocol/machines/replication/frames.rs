@@ -82,6 +82,7 @@ impl RequestFrame {
             Extension::StatusOk { .. }
             | Extension::Survey { .. }
             | Extension::SurveyOk { .. }
+            | Extension::GroupNames { .. }
             | Extension::Fence { .. }
             | Extension::Backup(_)
             | Extension::BackupOk(..)

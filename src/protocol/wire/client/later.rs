@@ -105,6 +105,9 @@ pub struct CountedGroup {
     /// The unfinished redriven records below its position; 0 from a broker before 0.6.0.
     #[serde(default)]
     pub redriven: u64,
+    /// The records that were deleted before it had finished them; 0 from a broker before 0.7.0.
+    #[serde(default)]
+    pub lost: u64,
 }
 
 impl CountedGroup {
@@ -114,6 +117,7 @@ impl CountedGroup {
             lag,
             dead_letters: Some(dead_letters),
             redriven: 0,
+            lost: 0,
         }
     }
 }

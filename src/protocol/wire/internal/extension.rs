@@ -269,6 +269,11 @@ pub enum Extension {
     SharedRun(SharedRun),
     /// That kind with nothing but a correlation id: asks whether the peer reads it.
     SharedRunProbe(CorrelationId),
+    /// The consumer groups of the shards that the sender leads.
+    GroupNames {
+        correlation: CorrelationId,
+        names: Bytes,
+    },
 }
 
 impl Extension {
@@ -329,6 +334,10 @@ impl Extension {
             ExtensionKind::SurveyOk => Self::SurveyOk {
                 correlation,
                 report: fields.bytes("report")?,
+            },
+            ExtensionKind::GroupNames => Self::GroupNames {
+                correlation,
+                names: fields.bytes("names")?,
             },
             ExtensionKind::Fence => Self::Fence {
                 correlation,
@@ -448,6 +457,11 @@ impl Extension {
                 head.put_u64(correlation.0);
                 put_prefixed(report, head);
                 ExtensionKind::SurveyOk
+            }
+            Self::GroupNames { correlation, names } => {
+                head.put_u64(correlation.0);
+                put_prefixed(names, head);
+                ExtensionKind::GroupNames
             }
             Self::Fence {
                 correlation,
@@ -656,6 +670,10 @@ mod tests {
             Extension::SurveyOk {
                 correlation,
                 report: Bytes::from_static(b"report"),
+            },
+            Extension::GroupNames {
+                correlation,
+                names: Bytes::from_static(b"names"),
             },
             Extension::Fence {
                 correlation,

@@ -61,6 +61,7 @@ wire_codes! {
         BackupOk = 0x4621,
         Fetch = 0x4622,
         FetchOk = 0x4623,
+        GroupNames = 0x4630,
     }
 }
 
@@ -75,6 +76,7 @@ impl ExtensionKind {
             | Self::Status
             | Self::Trim
             | Self::Survey
+            | Self::GroupNames
             | Self::Fence
             | Self::MultiRecords
             | Self::Backup

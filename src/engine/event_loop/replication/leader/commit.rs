@@ -238,6 +238,18 @@ impl<H: Host> Leading<'_, H> {
         machine.is_some_and(|machine| machine.floor() == self.storage.tail(log))
     }
 
+    /// How far writes to a group's log may have been acknowledged.
+    pub(crate) fn acknowledged_end(&self, log: LogRef) -> u64 {
+        let needs_majority = |led: &&LedShard| self.is_on_etcd() && led.assignment.is_quorum;
+        let Some(led) = self.leader.shard_of(log).filter(needs_majority) else {
+            return self.storage.durable_tail(log);
+        };
+        let at = led.logs.iter().position(|(_, held)| *held == log);
+        let machine = led.machine.as_ref().zip(at);
+        let committed = machine.and_then(|(machine, at)| machine.commit_offset(at));
+        committed.unwrap_or(0)
+    }
+
     /// How far whoever may lead next is known to hold a log; without followers, its durable tail.
     pub(crate) fn replicated_end(&self, log: LogRef) -> u64 {
         let Some(&(id, kind)) = self.leader.by_log.get(&log) else {

@@ -86,6 +86,7 @@ fn to_json(kind: ExtensionKind, message: &Extension) -> Value {
         }),
         Extension::Survey { known, .. } => json!({"known": known.to_string()}),
         Extension::SurveyOk { report, .. } => json!({"report": to_hex(report)}),
+        Extension::GroupNames { names, .. } => json!({"names": to_hex(names)}),
         Extension::Fence { shard, log, .. } => {
             json!({"shard": shard_to_json(shard), "log": log.code()})
         }

@@ -1,0 +1,141 @@
+//! Finds the groups of a shard without loading their machines: those in its logs, and those that have yet to poll it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use felix_uring_protocol::ids::{ShardId, ShardKind};
+use felix_uring_protocol::machines::cache::CacheLog;
+use felix_uring_protocol::machines::group::entry::KnownEnds;
+use felix_uring_protocol::machines::group::queue::QueueGroup;
+use felix_uring_protocol::machines::group::stored::{GroupLogs, StoredGroup};
+use storage_uring::{LogKind, LogRef};
+
+use super::{Caches, Context, Failure, GroupKey, Groups, Host, Leading, Storage};
+use crate::event_loop::context::{key_of_stream, log_name};
+
+/// How long other shards may go on naming a group that was deleted in all of them.
+const DELETION_SPREADS_IN: Duration = Duration::from_secs(40);
+
+/// The main log of a stream's shard that this broker leads, open or not.
+pub(super) fn led_stream(cx: &Context<impl Host>, shard: &ShardId) -> Option<LogRef> {
+    let is_led = shard.kind == ShardKind::Stream && cx.is_leader(shard);
+    is_led.then(|| cx.find_main_log(shard))?
+}
+
+/// The two logs in which a shard stores its groups.
+pub(super) const GROUP_LOGS: [(CacheLog, LogKind); 2] = [
+    (CacheLog::Cursors, LogKind::Cursors),
+    (CacheLog::DeadLetters, LogKind::DeadLetters),
+];
+
+/// Whether the shard's logs for groups are in memory. If not, they are being loaded. An empty log gets no index.
+pub(super) fn load_logs(
+    cx: &mut Context<impl Host>,
+    caches: &mut Caches,
+    shard: &Arc<ShardId>,
+) -> Result<bool, Failure> {
+    let mut is_loaded = true;
+    for (cache, kind) in GROUP_LOGS {
+        let name = log_name(shard, kind);
+        if !cx.storage.holds(&name) {
+            continue;
+        }
+        // A log that cannot be opened must not pass for one without groups.
+        let log = cx.storage.open_log(&name).or(Err(Failure::LogFailed))?;
+        if cx.storage.damage(log).is_some() {
+            return Err(Failure::NotReady);
+        }
+        let key = (Arc::clone(shard), cache);
+        if cx.storage.tail(log) > cx.storage.base(log) || caches.index(&key).is_some() {
+            is_loaded &= caches.load(cx, &key)?;
+        }
+    }
+    Ok(is_loaded)
+}
+
+/// Call it once [`load_logs`] has returned true. `log` is the stream's.
+pub(super) fn logs_of<'a>(
+    cx: &Leading<impl Host>,
+    caches: &'a Caches,
+    shard: &Arc<ShardId>,
+    log: LogRef,
+) -> GroupLogs<'a> {
+    let index = |kind| caches.index(&(Arc::clone(shard), kind))?.values();
+    let cursors = index(CacheLog::Cursors);
+    let ends = cursors.map(|_| KnownEnds::of(cx.lossy_generations(log)));
+    GroupLogs {
+        cursors,
+        letters: index(CacheLog::DeadLetters),
+        ends: ends.unwrap_or_default(),
+        readable: cx.oldest(log)..cx.readable(log).end(),
+    }
+}
+
+/// The groups that the shard's stream keeps its records for, and those that any of its shards has.
+pub(super) fn stream_groups(cx: &Context<impl Host>, shard: &ShardId) -> BTreeSet<Arc<str>> {
+    let mut names = cx.state.groups.names_of(key_of_stream(shard), cx.now);
+    let kept = cx.queue_settings(shard).keep_for.iter();
+    names.extend(kept.map(|name| Arc::from(name.as_str())));
+    names
+}
+
+impl Groups {
+    /// The shard's groups that have a stored position or a member.
+    pub(super) fn groups_in<'a>(
+        &'a self,
+        logs: &'a GroupLogs<'a>,
+        shard: &ShardId,
+    ) -> impl Iterator<Item = StoredGroup<'a>> {
+        let running = self.shards.get(shard).into_iter().flatten();
+        let unstored = running
+            .filter(|(name, running)| running.machine.has_members() && !logs.has_group(name));
+        logs.groups()
+            .chain(unstored.map(|(name, _)| logs.group(name)))
+    }
+
+    /// Whether a group of the stream has yet to poll this shard, where it will begin at the oldest record.
+    pub(super) fn is_unread(&self, logs: &GroupLogs, shard: &Arc<ShardId>, name: &str) -> bool {
+        let running = self.shards.get(shard).and_then(|groups| groups.get(name));
+        let deleted = self.deleted.get(shard);
+        !logs.has_group(name)
+            && !running.is_some_and(|running| running.machine.exists())
+            && !deleted.is_some_and(|groups| groups.contains_key(name))
+    }
+
+    /// The groups that were deleted in this shard lately.
+    pub(super) fn deleted_in(&self, shard: &Arc<ShardId>) -> impl Iterator<Item = &str> {
+        let groups = self.deleted.get(shard).into_iter().flatten();
+        groups.map(|(name, _)| &**name)
+    }
+
+    /// Keeps the other shards, which still have the group, from bringing it back as one that has yet to poll this one.
+    pub(super) fn note_deletion(&mut self, cx: &Context<impl Host>, (shard, group): &GroupKey) {
+        let is_named = cx
+            .state
+            .groups
+            .has_name(key_of_stream(shard), group, cx.now);
+        if is_named && !cx.queue_settings(shard).keep_for.contains(&**group) {
+            let groups = self.deleted.entry(Arc::clone(shard)).or_default();
+            groups.insert(Arc::clone(group), cx.now + DELETION_SPREADS_IN);
+        }
+    }
+
+    pub(super) fn forget_deletions(&mut self, cx: &Context<impl Host>) {
+        self.deleted.retain(|_, groups| {
+            groups.retain(|_, until| cx.now < *until);
+            !groups.is_empty()
+        });
+    }
+}
+
+/// Whether the core may spend a write and a place on a group that has finished nothing in the shard. On a full disk the
+/// reserve is left to the groups that work.
+pub(super) fn may_store_new_group(
+    cx: &Context<impl Host>,
+    caches: &Caches,
+    shard: &ShardId,
+) -> bool {
+    let is_full = cx.storage.is_full() || cx.storage.is_out_of_segments();
+    !is_full && !cx.is_draining && caches.has_room_for_new_group(cx, cx.tenant(&shard.tenant))
+}
