@@ -168,7 +168,7 @@ async fn a_new_leader_tells_groups_of_the_records_that_retention_took() {
     ));
     operator.change(&format!("move {JOBS}/0 --leader {}", node(0)));
     let ask_group = |kind, group| json!({"type": kind, "shard": 0, "group": group, "max_records": 1, "start": "earliest"});
-    // The seek stores a position for the group `stored`; the poll stores none for the group `new`.
+    // The group `stored` is polled again after the trim, and the group `new` is not.
     insist(&brokers, ask_group("group_seek", "stored")).await;
     insist(&brokers, ask_group("group_poll", "new")).await;
     for _ in 0..3 {

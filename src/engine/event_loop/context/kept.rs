@@ -1,7 +1,7 @@
 //! The records that the streams led here keep for their `keep_for` groups, as far as retention and appends must know of
 //! them. `groups/keep.rs` decides.
 //!
-//! Invariant INV-12: a leader's retention deletes no record from [`Context::kept_from`] on. That is the start of the log
+//! Invariant INV-13: a leader's retention deletes no record from [`Context::kept_from`] on. That is the start of the log
 //! until the positions of the groups are known. Followers delete only what their leader has (INV-10).
 
 use std::ops::Range;

@@ -109,6 +109,8 @@ pub struct Group {
     pub(super) retry_delays: Vec<Duration>,
     /// How many records were deleted before the group had finished them, since it was created.
     pub(super) lost: u64,
+    /// The position that was stored for the group's first poll.
+    pub(super) first_position: Option<u64>,
 }
 
 impl Group {
@@ -162,6 +164,7 @@ impl Group {
             is_ordered: false,
             retry_delays: Vec::new(),
             lost: 0,
+            first_position: None,
         };
         for (offset, entry) in restored.entries {
             match entry {
@@ -315,13 +318,15 @@ impl Group {
     }
 
     /// From which log start offset on `on_bounds` must be called at once when the log changes. That is always while a
-    /// poll waits. Otherwise it is when a trim skips records of a group that has members but no stored position: the
-    /// group then stores the position and the number of skipped records, which the next leader could not work out.
+    /// poll waits. Otherwise it is when a trim skips records of a group that has members and has finished nothing yet: the
+    /// group then stores the position and the number of skipped records, which the next leader might not work out.
     pub fn wakes_at_base(&self) -> Option<u64> {
-        let is_unstored = self.has_members && self.cursor.committed.is_none();
+        let is_at_start =
+            self.cursor.committed.is_none() || self.first_position == Some(self.position);
+        let is_new = self.has_members && is_at_start;
         match self.is_awaited() {
             true => Some(0),
-            false => is_unstored.then_some(self.position.saturating_add(1)),
+            false => is_new.then_some(self.position.saturating_add(1)),
         }
     }
 

@@ -54,6 +54,7 @@ impl QueueGroup for Group {
         if !self.lacks_stored_position() {
             return;
         }
+        self.first_position = Some(self.position);
         self.cursor.is_dirty = true;
         self.write_cursor();
         if let Some(write) = &mut self.cursor.writing {

@@ -1,0 +1,285 @@
+//! Work queues on running brokers: what retention keeps for a group, the limit of its backlog, and its lag and loss.
+
+use felix_uring::cluster::ShardedSpec;
+use felix_uring::wire::client::messages::StartAt;
+use felix_uring::wire::client::{PublishOutcome, RetryClass};
+use serde_json::Value;
+
+use crate::etcd::harness::{self, STREAMS};
+use crate::manage::{node, Operator};
+use crate::support::brokers::Brokers;
+use crate::support::client::{code_and_class, Stream};
+use crate::support::command::{felix, run};
+use crate::support::group_client::GroupClient;
+use crate::support::replica_set::{client, replicated};
+use crate::support::{eventually, PATIENCE};
+
+const QUEUE: &str = STREAMS[0];
+const QUEUE_PATH: &str = "stream/t1/default/s0";
+/// A stream with the same age limit as the queue. Once its records are gone, only a group can have kept the queue's.
+const WITNESS: &str = "witness";
+
+/// Three brokers whose streams keep records for a second. The first leads the queue and the witness.
+fn start_queue(settings: &str) -> Option<Brokers> {
+    let brokers = harness::start(3, |spec| {
+        spec.streams.truncate(1);
+        spec.streams.push(replicated(WITNESS, 3, "quorum"));
+        spec.extra_args.push("--retention-age-s=1".into());
+    })?;
+    Operator::of(&brokers).change(&format!("set {QUEUE_PATH} {settings}"));
+    Some(brokers)
+}
+
+/// Runs a data command through this broker, and returns its output.
+fn command(brokers: &Brokers, node: usize, line: &str, input: &str) -> String {
+    let file = brokers.cluster.dir().join("input");
+    std::fs::write(&file, input).unwrap();
+    let address = brokers.cluster.node(node).client_addr().to_string();
+    let mut command = felix(&Vec::from_iter(line.split(' ')));
+    command
+        .env("FELIX_BROKERS", address)
+        .env("FELIX_CA_FILE", brokers.cluster.ca())
+        .env("FELIX_SERVER_NAME", "localhost")
+        .env("FELIX_AUTH_TOKEN", brokers.token())
+        .stdin(std::fs::File::open(file).unwrap());
+    let ran = run(&mut command, PATIENCE);
+    assert_eq!(ran.code(), 0, "{line}: {}", ran.text());
+    ran.stdout
+}
+
+fn base(brokers: &Brokers, node: usize, stream: &str) -> u64 {
+    let admin = brokers.cluster.node(node).admin_addr();
+    let path = format!("/shards/stream/t1/default/{stream}/0");
+    let mut answer = None;
+    eventually(&path, || {
+        let body = felix_uring::admin::get(admin, &path, PATIENCE)
+            .unwrap()
+            .body;
+        answer = body.parse::<Value>().ok();
+        answer.is_some()
+    });
+    answer.unwrap()["log"]["base_offset"].as_u64().unwrap_or(0)
+}
+
+/// Waits until retention has gone as far as it may, and checks that all replicas of the queue then start at `offset`.
+async fn assert_kept_from(brokers: &Brokers, nodes: &[usize], offset: u64) {
+    for &node in nodes {
+        eventually("finished records are deleted", || {
+            base(brokers, node, QUEUE) >= offset
+        });
+    }
+    let (_client, mut publisher) = client(brokers, nodes[0]).await;
+    let before = base(brokers, nodes[0], WITNESS);
+    publisher.publish_until_taken(WITNESS).await;
+    for &node in nodes {
+        eventually("the witness expires", || {
+            base(brokers, node, WITNESS) > before
+        });
+    }
+    for &node in nodes {
+        assert_eq!(base(brokers, node, QUEUE), offset, "on node {node}");
+    }
+}
+
+async fn publish_records(publisher: &mut Stream, offsets: std::ops::Range<u64>) {
+    for offset in offsets {
+        assert_eq!(
+            publisher.must_publish(QUEUE, format!("r{offset}")).await,
+            offset
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_replica_keeps_what_a_named_group_has_not_finished() {
+    let Some(mut brokers) = start_queue("--keep-for workers,audit") else {
+        return;
+    };
+    let (_client, mut publisher) = client(&brokers, 0).await;
+    publish_records(&mut publisher, 0..20).await;
+    let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
+    member.poll(10, 0).await;
+    member.dead_letter(4).await.unwrap();
+    for offset in (0..10).filter(|offset| *offset != 4) {
+        member.ack(offset).await.unwrap();
+    }
+    // The other group has never polled.
+    assert_kept_from(&brokers, &[0, 1, 2], 0).await;
+    member.group = "audit";
+    member.seek(StartAt::Latest, false).await.unwrap();
+    assert_kept_from(&brokers, &[0, 1, 2], 4).await;
+
+    member.group = "workers";
+    member.redrive(4).await.unwrap();
+    brokers.stop(0);
+    let leader = brokers.shard(QUEUE).leader;
+    assert_kept_from(&brokers, &[1, 2], 4).await;
+
+    // A deleted group begins again at the oldest record, so all that is left stays.
+    let mut member = GroupClient::connect(&brokers, leader, QUEUE).await;
+    assert_eq!(member.delete().await, Ok(true));
+    assert_kept_from(&brokers, &[1, 2], 4).await;
+    member.seek(StartAt::Offset(15), false).await.unwrap();
+    assert_kept_from(&brokers, &[1, 2], 15).await;
+    assert_eq!(
+        brokers.metric(leader, "felix_group_lost_records_total"),
+        0.0
+    );
+}
+
+/// Publishes records of 1,000 bytes until one is refused. Returns how many were taken, and the refusal's text.
+async fn fill(publisher: &mut Stream) -> (u64, String) {
+    for taken in 0..1000 {
+        if let PublishOutcome::Failed(refusal) = publisher.publish(QUEUE, [7; 1000]).await {
+            let expected = ("overloaded".to_owned(), RetryClass::RetryAfter);
+            assert_eq!(code_and_class(&refusal), expected);
+            return (taken, refusal.message.into_owned());
+        }
+    }
+    panic!("no publish was refused");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_backlog_refuses_publishes_until_the_workers_have_made_room() {
+    let Some(brokers) = start_queue("--keep-for workers --max-backlog-bytes 20000") else {
+        return;
+    };
+    let (_leader, mut direct) = client(&brokers, 0).await;
+    let (_other, mut forwarded) = client(&brokers, 1).await;
+    let (taken, text) = fill(&mut direct).await;
+    assert_eq!(taken, 20);
+    assert!(
+        text.contains("\"workers\"") && text.contains("add workers"),
+        "{text}"
+    );
+    assert!(fill(&mut forwarded).await.1.ends_with(&text));
+    brokers.wait_metric(0, "felix_queue_backlog_percent", 100.0);
+
+    let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
+    assert_eq!(member.try_poll(10, 0).await.unwrap().len(), 10);
+    member.dead_letter(3).await.unwrap();
+    for offset in (0..10).filter(|offset| *offset != 3) {
+        member.ack(offset).await.unwrap();
+    }
+    let (taken, text) = fill(&mut forwarded).await;
+    assert_eq!(taken, 3);
+    assert!(text.contains("dead letter at offset 3"), "{text}");
+    member.discard(3).await.unwrap();
+    assert_eq!(fill(&mut direct).await.0, 7);
+
+    // A new leader measures the backlog that it inherits.
+    let operator = Operator::of(&brokers);
+    operator.change(&format!("move {QUEUE_PATH}/0 --leader {}", node(1)));
+    brokers.wait_metric(1, "felix_queue_backlog_percent", 90.0);
+    assert!(fill(&mut forwarded).await.0 <= 2);
+    operator.change(&format!("set {QUEUE_PATH} --max-backlog-bytes 0"));
+    forwarded.publish_until_taken(QUEUE).await;
+    eventually("the gauge falls", || {
+        brokers.metric(1, "felix_queue_backlog_percent") == 0.0
+    });
+}
+
+const JOBS_PATH: &str = "stream/t1/default/jobs";
+
+/// Two brokers with a catalog file, each of which leads one shard of `jobs`.
+fn start_two_shards(flags: &[&str]) -> Brokers {
+    Brokers::start_with(2, |spec| {
+        spec.streams = vec![ShardedSpec::new("jobs", 2).led_by(&[0, 1])];
+        spec.extra_args
+            .extend(flags.iter().map(|flag| flag.to_string()));
+    })
+}
+
+fn publish_jobs(brokers: &Brokers, count: usize) {
+    let lines = String::from_iter((0..count).map(|key| format!("{key},job\n")));
+    command(
+        brokers,
+        0,
+        &format!("publish {JOBS_PATH} --key-delimiter ,"),
+        &lines,
+    );
+}
+
+fn describe(brokers: &Brokers, field: &str) -> Vec<f64> {
+    let line = format!("group describe {JOBS_PATH} workers --json");
+    let described: Value = command(brokers, 0, &line, "").parse().unwrap();
+    let shards = described["shards"].as_array().unwrap().iter();
+    shards.map(|shard| shard[field].as_f64().unwrap()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_exists_from_its_first_poll_and_lags_on_the_shards_of_other_brokers() {
+    let mut brokers = start_two_shards(&[]);
+    let mut member = GroupClient::connect(&brokers, 0, "jobs").await;
+    assert!(member.poll(1, 0).await.is_empty());
+    brokers.stop(0);
+    brokers.start_node(0);
+    publish_jobs(&brokers, 100);
+    let lags = describe(&brokers, "lag");
+    assert_eq!(lags.iter().sum::<f64>(), 100.0);
+    for (node, lag) in lags.into_iter().enumerate() {
+        eventually("the gauge shows the lag", || {
+            brokers.metric(node, "felix_group_lag_records") == lag
+        });
+        let series = "felix_consumer_group_lag_records{stream=\"jobs\",group=\"workers\"}";
+        eventually("the group is named", || {
+            let text = brokers.cluster.node(node).metrics().unwrap();
+            text.contains("felix_consumer_group_oldest_age_seconds{")
+        });
+        assert_eq!(brokers.metric(node, series), lag);
+    }
+    // After a restart the oldest record is read from the disk.
+    brokers.kill_and_restart(1);
+    eventually("the age is known", || {
+        let text = brokers.cluster.node(1).metrics().unwrap();
+        text.contains("felix_consumer_group_oldest_age_seconds{")
+    });
+    assert!(brokers.metric(1, "felix_consumer_group_oldest_age_seconds") >= 1.0);
+
+    command(
+        &brokers,
+        0,
+        &format!("group delete {JOBS_PATH} workers --yes"),
+        "",
+    );
+    for node in 0..2 {
+        eventually("a deleted group has no lag", || {
+            let text = brokers.cluster.node(node).metrics().unwrap();
+            !text.contains("group=\"workers\"")
+                && brokers.metric(node, "felix_group_lag_records") == 0.0
+        });
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn records_that_retention_takes_from_a_group_are_counted_in_all_its_shards() {
+    let mut brokers = start_two_shards(&["--retention-age-s=1"]);
+    let mut member = GroupClient::connect(&brokers, 0, "jobs").await;
+    assert!(member.poll(1, 0).await.is_empty());
+    assert_eq!(describe(&brokers, "lost"), [0.0, 0.0]);
+    eventually("the other broker knows the group", || {
+        let text = brokers.cluster.node(1).metrics().unwrap();
+        text.contains("group=\"workers\"")
+    });
+    publish_jobs(&brokers, 100);
+    let mut lost = Vec::new();
+    eventually("the jobs expire", || {
+        lost = describe(&brokers, "lost");
+        lost.iter().sum::<f64>() >= 100.0
+    });
+    assert_eq!(lost.iter().sum::<f64>(), 100.0);
+    for (node, lost) in lost.iter().enumerate() {
+        brokers.wait_metric(node, "felix_group_lost_records_total", *lost);
+        let warning = brokers.wait_log(node, "before a consumer group had finished them");
+        assert!(warning.contains("workers"), "{warning}");
+    }
+    // A poll moves the position past the loss, which must neither hide it nor count it again.
+    assert!(member.poll(1, 0).await.is_empty());
+    assert_eq!(describe(&brokers, "lost"), lost);
+    assert_eq!(brokers.metric(0, "felix_group_lost_records_total"), lost[0]);
+    for node in 0..2 {
+        brokers.stop(node);
+        brokers.start_node(node);
+    }
+    assert_eq!(describe(&brokers, "lost"), lost);
+}
