@@ -28,6 +28,7 @@ PAGES = [ROOT / "README.md", ROOT / "docs/benchmarks.md"]
 PLOTS = ROOT / "docs/plots"
 
 SINGLES = "--payload-bytes 100 --batch 1 --connections 8 --in-flight 64"
+WAITING = "--payload-bytes 100 --batch 1 --connections 500 --in-flight 1"
 QUORUM = "--brokers 3 --replicas 3 --ack quorum --catalog etcd"
 DEFERRED = " -- --group-deferred-acks"
 SHARDS = 256
@@ -44,6 +45,7 @@ LIGHT_PUBLISHES = 200
 class Shape:
     name: str
     flags: str
+    mtu: int = 1500
 
 
 SHAPES = [
@@ -51,6 +53,14 @@ SHAPES = [
     Shape("singles, one replica", SINGLES),
     Shape("batches, `quorum`", QUORUM),
     Shape("batches, one replica", ""),
+]
+
+# What the recommended set-up is measured with: three replicas at `quorum`.
+QUORUM_SHAPES = [
+    SHAPES[0],
+    Shape("singles from 500 waiting clients, `quorum`", f"{WAITING} {QUORUM}"),
+    SHAPES[2],
+    Shape("batches at an MTU of 9000, `quorum`", QUORUM, mtu=9000),
 ]
 
 # The shapes of `felix-bench peers`, by the names of its `--shapes`.
@@ -75,13 +85,13 @@ class Runs:
         self.directory = directory
         self.host: dict[str, Any] = {}
 
-    def report(self, name: str, arguments: str) -> Any:
+    def report(self, name: str, arguments: str, mtu: int = 1500) -> Any:
         path = self.directory / (re.sub(r"\W+", "-", name) + ".json")
         if not path.exists():
             print(f"felix-bench {arguments}", file=sys.stderr, flush=True)
             # A run that fails writes a report too, which must not be used.
             partial = path.with_suffix(".partial")
-            places = ["--mtu", "1500", "--data-dir", str(self.directory / "data"), "--json", str(partial)]
+            places = ["--mtu", str(mtu), "--data-dir", str(self.directory / "data"), "--json", str(partial)]
             command, *flags = shlex.split(arguments)
             subprocess.run([str(self.program), command, *places, *flags], check=True)
             partial.rename(path)
@@ -128,6 +138,28 @@ def spread_of(values: Iterable[float]) -> str:
 def short_run(runs: Runs, shape: Shape, shards: int) -> Any:
     flags = f"{shape.flags} --shards {shards} --rounds {ROUNDS} --duration 1s --warmup 500ms"
     return runs.report(f"short {shape.name} {shards}", f"forward {flags}")
+
+
+def full_run(runs: Runs, shape: Shape) -> Any:
+    flags = f"{shape.flags} --shards {SHARDS} --rounds {ROUNDS} --duration 2s --warmup 1s --no-probe"
+    return runs.report(f"full {shape.name}", f"forward {flags}", shape.mtu)
+
+
+def full_rates(runs: Runs, shape: Shape) -> list[float]:
+    return [each["records_per_s"] for each in full_run(runs, shape)["rounds"]]
+
+
+def quorum(runs: Runs) -> str:
+    rows = []
+    for shape in QUORUM_SHAPES:
+        rates = full_rates(runs, shape)
+        half = int(float(f"{statistics.median(rates) / 2:.3g}"))
+        flags = f"{shape.flags} --shards {SHARDS} --rate {half} --rounds {ROUNDS} --warmup 1s --duration 3s --no-probe"
+        rounds = runs.report(f"half {shape.name}", f"forward {flags}", shape.mtu)["rounds"]
+        full = f"{count(statistics.median(rates))} ({count(min(rates))} to {count(max(rates))})"
+        latencies = [millis(statistics.median(each["latency_us"][key] for each in rounds)) for key in ("p50", "p99")]
+        rows.append([shape.name.removesuffix(", `quorum`"), full, count(half), *latencies])
+    return table(["Records", "Records a second", "Half of that", "p50 at half", "p99 at half"], rows)
 
 
 def sustained_run(runs: Runs, shape: Shape, number: int) -> Any:
@@ -193,10 +225,11 @@ def summary(runs: Runs) -> str:
     def times(shape: str) -> str:
         return f"{results[shape]['forwarded']['ratio_to_redis']['median']:.1f}"
 
+    rate = count(statistics.median(full_rates(runs, QUORUM_SHAPES[0])))
     return (
-        f"Through a forwarding broker, with one replica and a sync before each answer, it takes **{times('keyed-batches')} times** the rate\n"
-        f"of Redis Streams with batches and **{times('keyed-8x64')} times** with pipelined single records, but only {times('1x1')} times with one record\n"
-        "in flight ([measured](#measured) on a virtual machine of 2 CPUs)."
+        f"Three brokers and their load on [a virtual machine of 2 CPUs](#measured) store **{rate} records a second** of 100 B at `quorum`.\n"
+        f"With one replica and a sync before each answer, a forwarded publish reaches {times('keyed-batches')} times the rate of Redis Streams with batches,\n"
+        f"{times('keyed-8x64')} times with pipelined records, {times('keyed-500x1')} times with 500 clients that each wait for their answer, and {times('1x1')} times with one such client."
     )
 
 
@@ -312,6 +345,7 @@ SECTIONS: dict[str, Callable[[Runs], str]] = {
         peers,
         peer_details,
         machine,
+        quorum,
         cost,
         latency,
         sustained,

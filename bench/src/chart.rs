@@ -27,6 +27,12 @@ fn color(index: usize) -> RGBColor {
     RGBColor(red, green, blue)
 }
 
+/// A measured rate to three significant digits, which is more than two runs agree on.
+pub(crate) fn rate(value: f64) -> String {
+    let step = 10f64.powf(value.max(100.0).log10().floor() - 2.0);
+    count((value / step).round() * step)
+}
+
 /// Splits a titled figure into a grid of panels, calls `draw` to fill them, and returns the SVG text.
 pub(crate) fn figure(
     title: &str,
@@ -83,13 +89,14 @@ pub(crate) fn bars(panel: &Panel, caption: &str, bars: &[(&str, Spread, bool)]) 
         )?;
         area.draw(
             &(EmptyElement::at((value.max, y))
-                + Text::new(count(value.median), (6, 0), text(HPos::Left))),
+                + Text::new(rate(value.median), (6, 0), text(HPos::Left))),
         )?;
     }
     Ok(())
 }
 
 pub(crate) struct Line {
+    /// A line without a name is left out of the legend.
     pub name: String,
     pub points: Vec<(f64, f64)>,
     /// A point to circle.
@@ -162,9 +169,20 @@ impl Lines<'_> {
                 LineSeries::new(line.points.iter().copied(), stroke).point_size(dots),
             )?;
             chart.draw_series(line.marked.map(|point| Circle::new(point, 8, stroke)))?;
-            legend.draw(&PathElement::new([(0, row), (16, row)], stroke))?;
-            legend.draw(&Text::new(line.name.as_str(), (22, row - 5), TEXT))?;
+            if !line.name.is_empty() {
+                legend.draw(&PathElement::new([(0, row), (16, row)], stroke))?;
+                legend.draw(&Text::new(line.name.as_str(), (22, row - 5), TEXT))?;
+            }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_rate_has_three_significant_digits() {
+        let rates = [0.0, 87.4, 1234.0, 999_501.0, 1_874_321.0].map(super::rate);
+        assert_eq!(rates, ["0", "87", "1,230", "1,000,000", "1,870,000"]);
     }
 }

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use crate::chart::{self, Line, Lines};
 use crate::forward::{Point, Sustained};
 use crate::meter::{point_s, SeriesPoint};
-use crate::report::{count, micros, read_json, RunReport, Workload};
+use crate::report::{micros, read_json, RunReport, Workload};
 use crate::{peers, sweep};
 
 /// Flags of `plot`.
@@ -99,7 +99,10 @@ fn title(runs: &[(String, RunReport)]) -> String {
     let shape = |(_, run): &(String, RunReport)| {
         let w = &run.workload;
         let load = crate::report::load_shape(w.payload_bytes, w.batch, w.connections, w.in_flight);
-        format!("{}: {load}", w.mode)
+        format!(
+            "{}: {load}, shards {}, replicas {}",
+            w.mode, w.shards, w.replicas
+        )
     };
     match runs {
         [run] => {
@@ -107,7 +110,7 @@ fn title(runs: &[(String, RunReport)]) -> String {
             format!(
                 "{}: {} records/s, p50 {}, p99 {}",
                 shape(run),
-                count(result.records_per_s),
+                chart::rate(result.records_per_s),
                 micros(result.latency_us.p50),
                 micros(result.latency_us.p99)
             )
@@ -188,7 +191,10 @@ impl LongRun {
         let Some(phase) = &self.sustained.turned_over else {
             return shape;
         };
-        let (rate, p99) = (count(phase.records_per_s), micros(phase.latency_us.p99));
+        let (rate, p99) = (
+            chart::rate(phase.records_per_s),
+            micros(phase.latency_us.p99),
+        );
         format!("{shape}: sustains {rate} records/s, p99 {p99}")
     }
 

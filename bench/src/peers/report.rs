@@ -144,7 +144,13 @@ impl PeersReport {
                     let is_ours = row.system.peer().is_none();
                     (row.system.name(), row.records_per_s, is_ours)
                 });
-                chart::bars(panel, &shape.shape, &Vec::from_iter(bars))?;
+                // Only the shapes with keys name their shards.
+                let caption = if shape.shape.contains("shards") {
+                    shape.shape.clone()
+                } else {
+                    format!("{}, 1 shard", shape.shape)
+                };
+                chart::bars(panel, &caption, &Vec::from_iter(bars))?;
             }
             Ok(())
         })

@@ -200,7 +200,10 @@ impl SweepReport {
         };
         chart::figure(&self.shape, 2, 1, 280, |panels| {
             panel(&p99_caption, |point| point.p99_us).draw_latencies(&panels[0])?;
-            panel("p50 against records/s", |point| point.p50_us).draw_latencies(&panels[1])
+            let mut p50 = panel("p50 against records/s", |point| point.p50_us);
+            // The legend of the first panel serves both.
+            p50.lines.iter_mut().for_each(|line| line.name.clear());
+            p50.draw_latencies(&panels[1])
         })
     }
 }
