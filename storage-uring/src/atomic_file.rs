@@ -39,18 +39,23 @@ pub(crate) fn write_and_rename(path: &Path, content: &[u8], mode: Option<u32>) -
 
 /// [`replace`] that needs no free block: writes into the blocks of `spare`, which then trades places with the file.
 pub(crate) fn replace_with_spare(path: &Path, content: &[u8], spare: &Path) -> io::Result<()> {
+    exchange_with_spare(path, content, spare)?;
+    sync_name(path)
+}
+
+/// The caller syncs the directory, and does so before it writes to `spare` again.
+pub(crate) fn exchange_with_spare(path: &Path, content: &[u8], spare: &Path) -> io::Result<()> {
     let file = overwrite(spare, content)?;
     if let Ok(old) = fs::metadata(path) {
         file.set_permissions(old.permissions())?;
     }
     file.sync_all()?;
     // A new file uses the spare up, and so does a file system that cannot exchange names.
-    rename_with(spare, path, libc::RENAME_EXCHANGE).or_else(|_| fs::rename(spare, path))?;
-    sync_name(path)
+    rename_with(spare, path, libc::RENAME_EXCHANGE).or_else(|_| fs::rename(spare, path))
 }
 
 /// Gives a file new content in the blocks that it has, unless it shares them with a hard link. Creates a missing file.
-pub(crate) fn overwrite(path: &Path, content: &[u8]) -> io::Result<File> {
+fn overwrite(path: &Path, content: &[u8]) -> io::Result<File> {
     if path.symlink_metadata().is_ok_and(|file| file.nlink() > 1) {
         fs::remove_file(path)?;
     }

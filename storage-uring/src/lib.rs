@@ -105,6 +105,7 @@ pub mod name;
 pub mod offline;
 #[doc(hidden)]
 pub mod offsets;
+mod own_blocks;
 pub mod recovery;
 #[doc(hidden)]
 pub mod rewrite;
@@ -140,4 +141,4 @@ pub use recovery::{
 };
 #[cfg(feature = "runtime")]
 pub use shard_executor::Signal;
-pub use stats::{ScrubStatus, StorageStats};
+pub use stats::{ScrubStatus, Shortage, StorageStats};

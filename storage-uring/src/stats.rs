@@ -77,6 +77,18 @@ impl StorageStats {
     }
 }
 
+/// What keeps a core from creating another segment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Shortage {
+    /// The file system has less free space than a segment and the reserve.
+    Space,
+    /// The file system has space, but no free inode.
+    Inodes,
+    /// The file system has space, but the broker's user or group has reached a quota.
+    Quota,
+}
+
 /// What the background scrub of one core has done and found since the start.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]

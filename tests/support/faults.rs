@@ -127,6 +127,12 @@ pub fn small_disk(bytes: u64) -> Option<SmallDisk> {
     or_skip(SmallDisk::mount(bytes))
 }
 
+/// Mounts an ext4 that `mkfs.ext4` has made with these further options.
+pub fn small_ext4(bytes: u64, options: &[&str]) -> Option<SmallDisk> {
+    let mkfs = [&["mkfs.ext4", "-q", "-F"], options].concat();
+    or_skip(SmallDisk::mount_made_by(&mkfs, bytes))
+}
+
 /// Mounts the smallest XFS that can be made.
 pub fn small_xfs() -> Option<SmallDisk> {
     or_skip(SmallDisk::mount_made_by(&["mkfs.xfs", "-q"], 300 << 20))

@@ -376,6 +376,10 @@ pub trait Storage {
     fn owed_bytes(&self) -> u64 {
         0
     }
+    /// Why no new segment file can be created now.
+    fn shortage(&self) -> Option<storage_uring::Shortage> {
+        None
+    }
     fn upkeep_holds(&self) -> u64 {
         0
     }

@@ -147,6 +147,7 @@ impl Storage for Disk {
         fn damage(&self, log: LogRef) -> Option<String>;
         fn damaged_logs(&self) -> Vec<(LogName, String)>;
         fn owed_bytes(&self) -> u64;
+        fn shortage(&self) -> Option<storage_uring::Shortage>;
         fn upkeep_holds(&self) -> u64;
         fn scrub_status(&self) -> ScrubStatus;
         fn unattributed_loss(&self) -> Option<String>;

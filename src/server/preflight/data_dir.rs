@@ -40,7 +40,7 @@ pub(super) fn check_data_dir(facts: &dyn HostFacts, dir: &Path) -> Check {
         // Only a running broker can free the space that its records take.
         Err(failure) if lacks_space(&failure) && dir.join("lock").exists() => {
             let (cause, remedy) = explain(dir, &failure);
-            let cause = format!("{cause}; the broker starts, serves reads and can free space");
+            let cause = format!("{cause}; the broker uses the files that it has set aside to start, serve reads and free space");
             Check::ok("data-directory", describe(dir, &failure.place), needed).warn(cause, remedy)
         }
         Err(failure) => {
@@ -114,8 +114,12 @@ fn explain(dir: &Path, failure: &DirectIoFailure) -> (String, Remedy) {
             format!("the file system mounted on {} is read-only", place.mount),
             user(format!("mount -o remount,rw {}", place.mount)),
         ),
-        libc::ENOSPC | libc::EDQUOT => (
-            format!("no space is left on {}", place.mount),
+        libc::EDQUOT => (
+            format!("this user's quota on {} is used up", place.mount),
+            user("raise the quota, free some space, or choose another --data-dir".into()),
+        ),
+        libc::ENOSPC => (
+            format!("no space is left on {}, or no inode", place.mount),
             user("free some space, or choose another --data-dir".into()),
         ),
         libc::ENOTDIR => (

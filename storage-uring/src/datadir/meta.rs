@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use super::{is_dir, Layout};
-use crate::atomic_file::overwrite;
 use crate::error::StorageError;
 use crate::format::{
     get_u32, get_u64, is_known_version, put_u32, put_u64, DataUuid, ALIGN, DIRECTORY_VERSION,
 };
+use crate::own_blocks::{allocate_own, own_bytes};
 
 const META_MAGIC: u64 = u64::from_le_bytes(*b"FXLMETA1");
 pub(super) const CRC_AT: usize = ALIGN - 4;
@@ -162,9 +162,10 @@ impl Meta {
         layout
             .replace_small_file(&path, &self.encode())
             .map_err(|error| StorageError::io("writing", &path, error))?;
-        if !layout.has_spare_block() {
+        let spare = layout.spare_block();
+        if own_bytes(&spare) < ALIGN as u64 {
             // If this fails, the next start tries again.
-            drop(overwrite(&layout.spare_block(), &[0; ALIGN]));
+            drop(allocate_own(&spare, ALIGN as u64).and_then(|file| file.sync_all()));
         }
         Ok(())
     }

@@ -7,6 +7,7 @@
 //! <data>/core-log/<core>/seg-<seq>.fxl   segments, sequence in 16 hex digits
 //! <data>/core-log/<core>/freed           list of freed segments
 //! <data>/core-log/<core>/reserve.spare   becomes a segment if the disk has no free block
+//! <data>/core-log/<core>/reserve-<n>.spare  the same, but smaller
 //! <data>/core-log/<core>/end-<numbers>   end marker: how far this core log reached
 //! <data>/core-log/<core>/accepted-loss   damage that an operator has accepted
 //! <data>/core-log/<core>/spare-<n>.fxs   files that are ready to become segments
@@ -29,6 +30,7 @@ use crate::error::StorageError;
 use crate::file_lock::FileLock;
 use crate::format::segment::SegmentHeader;
 use crate::format::{DataUuid, ALIGN};
+use crate::own_blocks::own_bytes;
 
 mod meta;
 
@@ -37,6 +39,9 @@ pub use meta::{CoreSet, Meta};
 /// Highest sequence number of a segment, more than any device could write. A file with a higher number in its name is
 /// not a segment.
 pub const SEQUENCE_MAX: u64 = (1 << 48) - 1;
+
+/// How many small reserve files a core has at most, beside its large one.
+pub(crate) const SMALL_RESERVE_FILES: usize = 16;
 
 /// Paths inside a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,11 +84,6 @@ impl Layout {
         self.meta().with_extension("spare")
     }
 
-    fn has_spare_block(&self) -> bool {
-        let found = self.spare_block().metadata();
-        found.is_ok_and(|file| file.len() > 0)
-    }
-
     /// Durably replaces or creates a small file beside `meta`, also on a disk without a free block. The caller holds
     /// the directory's lock.
     #[doc(hidden)]
@@ -93,14 +93,33 @@ impl Layout {
             stored => return stored,
         }
         let spare = self.spare_block();
-        // Earlier releases kept no spare block. A core's spare list stands in, and recovery makes that core another.
         for core in self.cores().unwrap_or_default() {
-            if !self.has_spare_block() {
-                // This fails for a core on another disk.
-                drop(std::fs::rename(self.spare_list(core), &spare));
-            }
+            self.provide_spare(core, &spare, content.len() as u64);
         }
-        replace_with_spare(path, content, &spare)
+        replace_with_spare(path, content, &spare).inspect_err(|error| {
+            if lacks_space(error) {
+                tracing::error!(
+                    dir = %self.dir.display(),
+                    "the disk is full, and the files set aside for that have no blocks of their own, as after a copy \
+                     of the directory; free a few megabytes"
+                );
+            }
+        })
+    }
+
+    /// Unless the file `spare` can take `bytes` without a new block, replaces it with a small file of `core` that can.
+    pub(crate) fn provide_spare(&self, core: u16, spare: &Path, bytes: u64) {
+        let has_room = |path: &Path| own_bytes(path) >= bytes.max(1);
+        if has_room(spare) {
+            return;
+        }
+        // Earlier releases kept only the spare list.
+        let small_files = self.reserve_files(core).skip(1);
+        let mut others = small_files.chain([self.spare_list(core)]);
+        if let Some(other) = others.find(|other| has_room(other)) {
+            // This fails for a core on another disk.
+            drop(std::fs::rename(other, spare));
+        }
     }
 
     /// The directory above all cores' logs.
@@ -132,6 +151,13 @@ impl Layout {
     /// The file that becomes a core's next segment if the disk has no free block.
     pub(crate) fn reserve_file(&self, core: u16) -> PathBuf {
         self.core(core).join("reserve.spare")
+    }
+
+    /// The large reserve file of a core, and then the small ones.
+    pub(crate) fn reserve_files(&self, core: u16) -> impl Iterator<Item = PathBuf> {
+        let dir = self.core(core);
+        let small = move |number| dir.join(format!("reserve-{number}.spare"));
+        std::iter::once(self.reserve_file(core)).chain((1..=SMALL_RESERVE_FILES).map(small))
     }
 
     /// The one spare of a core that recovery does not remove.

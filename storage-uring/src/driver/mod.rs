@@ -209,6 +209,11 @@ impl Storage {
         self.machine().is_out_of_segments()
     }
 
+    /// Why no new segment file can be created now. Prewritten segments may still take appends.
+    pub fn shortage(&self) -> Option<crate::Shortage> {
+        self.shared.core.borrow().pool.gauges.shortage()
+    }
+
     /// Whether appends that may not use the reserve are refused for lack of space.
     pub fn is_full(&self) -> bool {
         self.machine().is_full()

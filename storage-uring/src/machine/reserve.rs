@@ -119,8 +119,10 @@ impl CommitMachine {
             return self.space.awaits_reserve || self.is_idle();
         }
         let is_running_out = if self.space.is_in_reserve {
-            let has_no_blocks = self.space.allocated_bytes == 0 && self.is_reserve_gone();
-            has_no_blocks || self.plan.1 > self.reserve_segment_bytes()
+            // Five eighths lie beyond what acks may use of a reserve file, and before the point where trims are refused.
+            let lacks_blocks =
+                self.is_reserve_gone() && self.plan.1 >= self.space.allocated_bytes / 8 * 5;
+            lacks_blocks || self.plan.1 > self.reserve_segment_bytes()
         } else {
             self.room_in_segments() < self.room_for_events() / 2
         };

@@ -9,7 +9,6 @@
 //! removed before the segment is. Such data may be a complete group that was undone on a full disk, which without the
 //! link would pass as part of the log.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use serde::Serialize;
@@ -17,7 +16,8 @@ use serde::Serialize;
 use super::scan::CoreScan;
 use crate::datadir::{sync_dir, Layout};
 use crate::error::StorageError;
-use crate::segment_pool::restore_held_files;
+use crate::own_blocks::own_bytes;
+use crate::segment_pool::{restore_held_files, return_to_reserve};
 
 /// One change to a core directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -181,18 +181,16 @@ fn has_records(scan: &CoreScan) -> bool {
     segments.any(|(_, segment)| !segment.logs.is_empty())
 }
 
-/// Removes a file, or makes it the kept spare if it is the largest so far. The segment thread removes that one as soon
-/// as it can create a segment; on a full disk its blocks are the room for a rewrite.
+/// Removes a file, unless it becomes a reserve file again, or is the largest so far and becomes the kept spare. The
+/// segment thread removes that one as soon as it can create a segment; on a full disk it is the room for a rewrite.
 fn discard(layout: &Layout, scan: &CoreScan, file: &Path) -> Result<(), StorageError> {
-    let blocks = |path: &Path| {
-        let found = path.symlink_metadata().ok();
-        let own = found.filter(|found| found.is_file() && found.nlink() == 1);
-        own.map_or(0, |found| found.blocks())
-    };
     let kept = layout.kept_spare(scan.core);
-    let is_useful = has_records(scan) && blocks(file) > 0;
+    let bytes = own_bytes(file);
+    let is_useful = has_records(scan) && bytes > 0;
     let is_kept = is_useful
-        && (file == kept || (blocks(file) > blocks(&kept) && std::fs::rename(file, &kept).is_ok()));
+        && (file == kept
+            || return_to_reserve(layout, scan.core, file)
+            || (bytes > own_bytes(&kept) && std::fs::rename(file, &kept).is_ok()));
     if is_kept {
         return Ok(());
     }

@@ -26,6 +26,16 @@ pub(super) fn rename_to_new(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Bytes an unprivileged process may still use on the file system of `dir`.
 pub fn free_bytes(dir: &Path) -> io::Result<u64> {
+    free_space(dir).map(|free| free.bytes)
+}
+
+/// What an unprivileged process may still use of a file system.
+pub(super) struct FreeSpace {
+    pub bytes: u64,
+    pub has_inodes: bool,
+}
+
+pub(super) fn free_space(dir: &Path) -> io::Result<FreeSpace> {
     let path = std::ffi::CString::new(dir.as_os_str().as_encoded_bytes())
         .map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
     // SAFETY: a zeroed statvfs is a valid value to be overwritten.
@@ -34,7 +44,11 @@ pub fn free_bytes(dir: &Path) -> io::Result<u64> {
     if unsafe { libc::statvfs(path.as_ptr(), &mut stat) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+    Ok(FreeSpace {
+        bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
+        // A file system without a limit on inodes reports none at all.
+        has_inodes: stat.f_favail > 0 || stat.f_files == 0,
+    })
 }
 
 /// Writes whole blocks through a buffer that is aligned for O_DIRECT.
@@ -60,16 +74,6 @@ pub(super) fn allocate_zeros(file: &File, at: u64, len: u64) -> io::Result<bool>
     match error.raw_os_error() {
         Some(libc::EOPNOTSUPP | libc::ENOSYS | libc::EINVAL) => Ok(false),
         _ => Err(error),
-    }
-}
-
-/// Gives the first `len` bytes of a file their blocks, and extends the file to that length if it is shorter.
-pub(super) fn allocate(file: &File, len: u64) -> io::Result<()> {
-    let len = i64::try_from(len).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
-    // SAFETY: `file` keeps the descriptor open, and the call takes no pointers.
-    match unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, len) } {
-        0 => Ok(()),
-        errno => Err(io::Error::from_raw_os_error(errno)),
     }
 }
 

@@ -1,29 +1,19 @@
 //! Frees a segment: records it in the `freed` file (the list of freed segments), then recycles or removes its file.
 //!
 //! The new list needs space before the segment returns any. On a disk without a free block it is written into the
-//! *spare list*, a file that is kept for this.
+//! *spare list*, a file that is kept for this, and which then trades places with the old list.
 
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use super::recycling::OldFile;
 use super::{FreeRequest, NameFault, PoolEvent, Worker};
-use crate::atomic_file::{lacks_space, overwrite, write_and_rename};
-
-/// Room for about 1,300 runs of freed segments.
-pub(super) const SPARE_LIST_BYTES: usize = 64 << 10;
+use crate::atomic_file::{exchange_with_spare, lacks_space, write_and_rename};
 
 impl Worker {
-    fn spare_list(&self) -> PathBuf {
+    pub(super) fn spare_list(&self) -> PathBuf {
         self.config.data_dir.layout.spare_list(self.config.core)
-    }
-
-    /// If this fails, the next freed segment becomes the spare list.
-    pub(super) fn prepare_spare_list(&mut self) {
-        self.has_spare_list = overwrite(&self.spare_list(), &vec![0; SPARE_LIST_BYTES]).is_ok();
     }
 
     pub(super) fn free_segment(&mut self, request: &FreeRequest) {
@@ -62,9 +52,11 @@ impl Worker {
     }
 
     fn store_in_spare_list(&mut self, path: &Path, record: &[u8]) -> io::Result<()> {
-        self.has_spare_list = false;
-        overwrite(&self.spare_list(), record)?.sync_all()?;
-        std::fs::rename(self.spare_list(), path)
+        let spare = self.spare_list();
+        let layout = &self.config.data_dir.layout;
+        layout.provide_spare(self.config.core, &spare, record.len() as u64);
+        self.held_checked_at = None;
+        exchange_with_spare(path, record, &spare)
     }
 
     /// Recycles a freed segment's file as a spare, or removes it. Neither needs a sync: recovery removes any segment
@@ -72,19 +64,7 @@ impl Worker {
     fn reuse_or_remove(&mut self, seq: u64) -> io::Result<()> {
         let path = self.config.data_dir.layout.segment(self.config.core, seq);
         let fingerprints = self.take_fingerprints(seq);
-        // Blocks that pass through the file system may be taken by whatever has filled the disk.
-        let is_only_name = path.metadata()?.nlink() == 1;
-        if !self.has_spare_list && is_only_name && std::fs::rename(&path, self.spare_list()).is_ok()
-        {
-            self.prepare_spare_list();
-            if !self.has_spare_list {
-                // The few blocks of a short segment still take the next list.
-                let file = File::options().write(true).open(self.spare_list())?;
-                file.set_len(file.metadata()?.len().min(SPARE_LIST_BYTES as u64))?;
-            }
-            return Ok(());
-        }
-        if self.keep_as_reserve_file(&path)? {
+        if self.keep_as_held_file(&path)? {
             return Ok(());
         }
         // If free space has fallen well below the reserve, remove the file instead of recycling it.

@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use crossbeam_channel::{bounded, Receiver, Sender};
 
@@ -15,6 +15,7 @@ use crate::error::StorageError;
 use crate::faults::FaultPlan;
 use crate::format::reuse::Fingerprints;
 use crate::rewrite::{RewriteFault, RewriteJob, RewritePlan, RewriteTotals, RewrittenMap};
+use crate::stats::Shortage;
 
 /// Configuration of the segment thread.
 #[derive(Clone)]
@@ -114,6 +115,7 @@ pub struct PoolGauges {
     pub spares: AtomicU64,
     /// Whether the last attempt to create a spare failed, usually for lack of space, or had to use the reserve.
     pub no_space: AtomicBool,
+    shortage: Mutex<Option<Shortage>>,
     /// Whether free space is below `low_space_bytes`.
     pub low_space: AtomicBool,
     /// New files that were discarded after an I/O error, such as a failed sync.
@@ -164,6 +166,14 @@ pub struct SegmentPool {
 }
 
 impl PoolGauges {
+    pub(crate) fn shortage(&self) -> Option<Shortage> {
+        *self.shortage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn set_shortage(&self, shortage: Option<Shortage>) {
+        *self.shortage.lock().unwrap_or_else(PoisonError::into_inner) = shortage;
+    }
+
     /// Call it on the core, for each event that it takes.
     pub(super) fn note_received(&self, event: &PoolEvent) {
         if matches!(event, PoolEvent::Segment { .. }) {

@@ -37,13 +37,14 @@ use crate::disk_share::{upkeep_weight, DiskShare, FOREGROUND_WEIGHT};
 use crate::end_marker::EndMarker;
 use crate::faults::{FaultOp, FaultState};
 use crate::format::reuse::Fingerprints;
+use crate::own_blocks::own_bytes;
 use crate::rewrite::RewriteJob;
 
 pub use files::free_bytes;
 use fill::Meter;
 pub(crate) use handle::OldContent;
 pub use handle::{PoolEvent, PoolGauges, RewrittenSegment, SegmentPool, SegmentPoolConfig};
-pub(crate) use reserve_file::restore_held_files;
+pub(crate) use reserve_file::{restore_held_files, return_to_reserve};
 use spares::{Refill, Spare};
 
 /// How often the thread checks the free space and, on a full disk, retries creating a segment.
@@ -82,7 +83,9 @@ struct Worker {
     dir: Option<File>,
     /// The end marker that is currently in the directory.
     marker: Option<EndMarker>,
-    shortage: shortage::Shortage,
+    shortage: shortage::ShortageLog,
+    /// The last attempt to create a file for a segment has met a quota.
+    is_over_quota: bool,
     /// Used oldest first, so that deleted records do not linger in one.
     spares: VecDeque<Spare>,
     /// Files of freed segments without fingerprints, which must be zeroed before their next use.
@@ -92,10 +95,9 @@ struct Worker {
     /// Takes the fingerprints of each `PoolEvent::Segment`, before that event. Without it, all segments are zeroed.
     fingerprints: Option<Sender<Fingerprints>>,
     to_free: VecDeque<FreeRequest>,
-    /// See `freeing`.
-    has_spare_list: bool,
-    /// The sizes of the two files of `reserve_file`; 0 for one that is missing.
-    reserve_file_bytes: u64,
+    /// When `replenish` last checked the held files; `None` if one has been used since.
+    held_checked_at: Option<Instant>,
+    /// 0 if there is no kept spare.
     kept_spare_bytes: u64,
     /// The segment to be rewritten.
     rewrite: Option<RewriteJob>,
@@ -126,14 +128,14 @@ impl Worker {
             next_spare: 0,
             dir: File::open(config.data_dir.layout.core(config.core)).ok(),
             marker: None,
-            shortage: shortage::Shortage::default(),
+            shortage: shortage::ShortageLog::default(),
+            is_over_quota: false,
             spares: VecDeque::new(),
             to_erase: Vec::new(),
             expected_files: 0,
             fingerprints: None,
             to_free: VecDeque::new(),
-            has_spare_list: false,
-            reserve_file_bytes: 0,
+            held_checked_at: None,
             kept_spare_bytes: 0,
             rewrite: None,
             replaced: None,
@@ -153,8 +155,7 @@ impl Worker {
     }
 
     fn run(mut self) {
-        self.prepare_spare_list();
-        self.find_held_files();
+        self.kept_spare_bytes = own_bytes(&self.kept_spare());
         self.check_free_space();
         while !self.stopped {
             self.replenish();
@@ -297,9 +298,12 @@ impl Worker {
     }
 
     fn check_free_space(&self) {
-        let Ok(free) = self.free_bytes() else {
+        let dir = self.config.data_dir.layout.core(self.config.core);
+        let Ok(space) = files::free_space(&dir) else {
             return;
         };
+        self.gauges.set_shortage(self.find_shortage(&space));
+        let free = space.bytes;
         self.gauges.free_bytes.store(free, Ordering::Relaxed);
         let low = free < self.config.low_space_bytes;
         if low && !self.gauges.low_space.swap(low, Ordering::Relaxed) {

@@ -14,6 +14,7 @@ use super::{Worker, READY_SEGMENTS};
 use crate::disk_share::FOREGROUND_WEIGHT;
 use crate::faults::FaultOp;
 use crate::format::reuse::{self, Fingerprints};
+use crate::own_blocks::own_bytes;
 use crate::segment_index::fingerprints;
 
 /// Discarding a block can take as long as writing it, and a commit may have to wait for one step.
@@ -55,12 +56,9 @@ impl Worker {
         let file = std::fs::metadata(path)?;
         let bytes = self.config.segment_bytes;
         let fits = [bytes, reuse::file_bytes(bytes)].contains(&file.len());
-        // Filling the holes of a file that was created on a full disk would use up the reserve.
-        let is_sparse = file.blocks() * 512 < file.len();
-        // A second name is somebody's copy of the segment.
+        // Writing to holes, or to blocks that a copy shares, would use up the reserve. A hard link would lose its records.
         Ok(fits
-            && !is_sparse
-            && file.nlink() == 1
+            && own_bytes(path) >= file.len()
             && self.spares.len() + self.to_erase.len() < self.config.spares.max(1)
             && self.free_bytes()? >= least_free)
     }
@@ -91,12 +89,16 @@ impl Worker {
     /// Disposes of the file that a rewrite has replaced. It holds live records, so it stays as it is for any process
     /// that still reads it.
     pub(super) fn release_replaced(&mut self, old: OldFile) -> io::Result<()> {
-        let is_reusable = old.fingerprints.is_some()
+        let is_unread = File::open(&old.path).is_ok_and(|file| is_unshared(&file));
+        if is_unread && self.keep_for_rewrite(&old.path)? {
+            return Ok(());
+        }
+        let is_reusable = is_unread
+            && old.fingerprints.is_some()
             && matches!(
                 self.wants_file(&old.path, self.config.reserve_bytes),
                 Ok(true)
-            )
-            && File::open(&old.path).is_ok_and(|file| is_unshared(&file));
+            );
         if !is_reusable {
             return self.remove_in_steps(&old.path);
         }

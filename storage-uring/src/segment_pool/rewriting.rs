@@ -2,6 +2,7 @@
 //!
 //! The segment thread works in steps, and between them serves the core's requests for new segments and for freeing old
 //! ones. It takes the share of the disk that its debt gives it (`disk_share`).
+//! If the disk has no room for a new file, the rewrite overwrites a spare, and the old file takes that spare's place.
 //! The file of a failed attempt is removed, by the next start at the latest.
 
 use std::fs::File;
@@ -13,10 +14,12 @@ use std::time::Instant;
 use super::files::write_aligned;
 use super::recycling::OldFile;
 use super::{PoolEvent, RewrittenSegment, Worker, TICK};
+use crate::atomic_file::lacks_space;
 use crate::disk_share::{DiskShare, MAX_WEIGHT};
 use crate::error::StorageError;
 use crate::faults::FaultOp;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
+use crate::own_blocks::own_bytes;
 use crate::recovery::{FileSource, Window};
 use crate::rewrite::{
     read_back, RewriteFault, RewriteJob, RewritePlan, RewriteTotals, Rewriter, RewrittenMap,
@@ -45,6 +48,16 @@ enum Fault {
     /// The directory sync after the rename failed, so a power cut may leave the old file or the new one. This fails the
     /// core log, which cannot go on without knowing which file recovery will find.
     Directory(io::Error),
+}
+
+impl Fault {
+    fn lacks_room(&self) -> bool {
+        match self {
+            Self::Segment(fault) => *fault == RewriteFault::NoRoom,
+            Self::Io(error) => lacks_space(error),
+            Self::Interrupted | Self::Directory(_) => false,
+        }
+    }
 }
 
 impl From<RewriteFault> for Fault {
@@ -106,7 +119,19 @@ impl Worker {
         let (core, seq) = (self.config.core, plan.segment);
         let layout = &self.config.data_dir.layout;
         let (old, new) = (layout.segment(core, seq), layout.rewriting(core, seq));
-        let rewritten = self.write_and_replace(job, &old, &new);
+        // Remove what an earlier attempt may have left.
+        drop(std::fs::remove_file(&new));
+        let mut rewritten = self.write_and_replace(job, &old, &new);
+        if rewritten.as_ref().is_err_and(Fault::lacks_room) && self.lend_spare(plan, &old, &new) {
+            rewritten = self.write_and_replace(job, &old, &new);
+            // A file system that copies on write gains room only by the removal of the spare.
+            let is_refused =
+                |fault: &Fault| matches!(fault, Fault::Io(error) if lacks_space(error));
+            if rewritten.as_ref().is_err_and(|fault| !is_refused(fault)) {
+                // If this fails, the file is removed below.
+                drop(self.keep_for_rewrite(&new));
+            }
+        }
         let fault = match rewritten {
             Ok(rewritten) => return self.notify(PoolEvent::Rewritten(Box::new(rewritten))),
             Err(fault) => fault,
@@ -149,6 +174,22 @@ impl Worker {
         self.notify(PoolEvent::NotRewritten { seq, fault });
     }
 
+    /// Gives a spare the name `new`, so that the rewrite of `old` needs no free block. Returns false if there is none.
+    fn lend_spare(&mut self, plan: &RewritePlan, old: &Path, new: &Path) -> bool {
+        // A small file would return too little to take the spare's place.
+        if !plan.frees_space() || own_bytes(old) <= self.large_reserve_file_bytes() {
+            return false;
+        }
+        // The old file of the previous rewrite may be the only spare.
+        if let Some(due) = self.replaced.as_ref().and_then(|replaced| replaced.due) {
+            std::thread::sleep(due.saturating_duration_since(Instant::now()));
+            self.close_replaced();
+        }
+        let spare = self.take_spare_file();
+        spare.is_some_and(|spare| std::fs::rename(spare, new).is_ok())
+    }
+
+    /// `new` is missing, or is a spare.
     fn write_and_replace(
         &mut self,
         job: &RewriteJob,
@@ -156,17 +197,15 @@ impl Worker {
         new: &Path,
     ) -> Result<RewrittenSegment, Fault> {
         let plan = &job.plan;
-        // Remove what an earlier attempt may have left.
-        drop(std::fs::remove_file(new));
-        if plan.frees_space() && self.check_room(plan, plan.expected_bytes).is_err() {
-            self.remove_spare();
+        let spare_bytes = own_bytes(new);
+        if plan.expected_bytes > spare_bytes {
+            self.check_room(plan, plan.expected_bytes - spare_bytes)?;
         }
-        self.check_room(plan, plan.expected_bytes)?;
         let replaced = File::open(old)?;
-        let file = self.open(new, true, false)?;
+        let file = self.open(new, !new.exists(), false)?;
         let commits = self.meter.recent(Instant::now(), &self.gauges);
         let transfer_bytes = commits.transfer_bytes();
-        let written = self.write_rewritten(job, old, &file, transfer_bytes)?;
+        let written = self.write_rewritten(job, old, &file, spare_bytes, transfer_bytes)?;
         self.check_fault(FaultOp::SyncRewritten)?;
         file.sync_all()?;
         let (map, totals) = self.read_back(plan, new, transfer_bytes)?;
@@ -210,6 +249,7 @@ impl Worker {
         job: &RewriteJob,
         old: &Path,
         file: &File,
+        spare_bytes: u64,
         transfer_bytes: usize,
     ) -> Result<RewriteTotals, Fault> {
         let plan = &job.plan;
@@ -229,9 +269,11 @@ impl Worker {
             let frames = rewriter.step(&mut source);
             opened(&mut source, old)?;
             let Some(frames) = frames? else {
+                // A spare is longer than what was written.
+                file.set_len(position)?;
                 return Ok(rewriter.into_totals());
             };
-            if !frames.is_empty() {
+            if !frames.is_empty() && position + frames.len() as u64 > spare_bytes {
                 self.check_room(plan, frames.len() as u64)?;
             }
             for transfer in frames.chunks(transfer_bytes) {

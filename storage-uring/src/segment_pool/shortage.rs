@@ -4,7 +4,9 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use super::files::FreeSpace;
 use super::Worker;
+use crate::stats::Shortage;
 
 const QUIET: Duration = Duration::from_secs(1);
 /// The least time between two warnings that a segment cannot be freed or rewritten.
@@ -14,7 +16,7 @@ const NO_DESCRIPTOR: &str = "no file descriptor for another segment; raise the l
 const DEVICE: &str = "a new segment file was thrown away";
 
 #[derive(Debug, Default)]
-pub(super) struct Shortage {
+pub(super) struct ShortageLog {
     /// The last logged reason why a segment could not be created; cleared once the failures have stopped.
     logged: Option<&'static str>,
     logged_at: Option<Instant>,
@@ -22,7 +24,7 @@ pub(super) struct Shortage {
     warned_of_owed_at: Option<Instant>,
 }
 
-impl Shortage {
+impl ShortageLog {
     /// Notes a failure, and returns whether to log it.
     fn on_failure(&mut self, cause: &'static str, now: Instant) -> bool {
         self.failed_at = Some(now);
@@ -42,6 +44,17 @@ impl Shortage {
 }
 
 impl Worker {
+    /// A full XFS has no inodes either, so space is judged first.
+    pub(super) fn find_shortage(&self, free: &FreeSpace) -> Option<Shortage> {
+        if !self.has_space_for_segment(free.bytes) {
+            Some(Shortage::Space)
+        } else if !free.has_inodes {
+            Some(Shortage::Inodes)
+        } else {
+            self.is_over_quota.then_some(Shortage::Quota)
+        }
+    }
+
     pub(super) fn note_shortage(&mut self, error: &io::Error) {
         let cause = match error.raw_os_error() {
             Some(libc::ENOSPC | libc::EDQUOT) => NO_SPACE,
@@ -89,7 +102,7 @@ mod tests {
 
     #[test]
     fn a_flapping_shortage_is_logged_once_and_its_end_once() {
-        let (mut shortage, start) = (Shortage::default(), Instant::now());
+        let (mut shortage, start) = (ShortageLog::default(), Instant::now());
         for tick in 0..50 {
             let now = start + QUIET / 10 * tick;
             assert_eq!(shortage.poll_over(now), None);

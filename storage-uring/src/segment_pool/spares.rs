@@ -49,6 +49,9 @@ impl Worker {
         self.gauges.no_space.store(from_reserve, Ordering::Relaxed);
         if from_reserve {
             self.note_shortage(&io::Error::from_raw_os_error(libc::ENOSPC));
+        } else {
+            // Nothing tells that a quota was raised, so it counts only until the core has a file to go on with.
+            self.is_over_quota = false;
         }
         self.spares.push_back(spare);
         self.update_spares_gauge();
@@ -70,15 +73,28 @@ impl Worker {
 
     /// Gives up a spare, to make room for work that frees more. Returns false if there is none.
     pub(super) fn remove_spare(&mut self) -> bool {
-        if self.remove_kept_spare() {
-            return true;
+        let spare = self.take_spare_file();
+        spare.is_some_and(|path| std::fs::remove_file(path).is_ok())
+    }
+
+    /// Takes the kept spare, or else the file that would become a segment last.
+    pub(super) fn take_spare_file(&mut self) -> Option<PathBuf> {
+        if std::mem::take(&mut self.kept_spare_bytes) > 0 {
+            return Some(self.kept_spare());
         }
         let spare = self
             .to_erase
             .pop()
             .or_else(|| Some(self.spares.pop_back()?.path));
         self.update_spares_gauge();
-        spare.is_some_and(|path| std::fs::remove_file(path).is_ok())
+        spare
+    }
+
+    fn remove_kept_spare(&mut self) {
+        if std::mem::take(&mut self.kept_spare_bytes) > 0 {
+            // If this fails, the next start keeps or removes the file.
+            drop(std::fs::remove_file(self.kept_spare()));
+        }
     }
 
     fn update_spares_gauge(&self) {
@@ -133,23 +149,33 @@ impl Worker {
                 self.fill(&file)
             }
         });
-        if made.is_err() {
+        if let Err(error) = &made {
+            self.is_over_quota = error.kind() == io::ErrorKind::QuotaExceeded;
             drop(std::fs::remove_file(&path));
         } else if is_used {
             self.gauges
                 .segments_recycled
                 .fetch_add(1, Ordering::Relaxed);
+        } else if matches!(content, Content::Zeros) {
+            // Only now, because the free space says nothing of inodes or a quota.
+            self.remove_kept_spare();
         }
         made.map(|()| Spare { path, content })
+    }
+
+    pub(super) fn has_space_for_segment(&self, free_bytes: u64) -> bool {
+        let config = &self.config;
+        let needed = config.segment_bytes.saturating_add(config.reserve_bytes);
+        free_bytes.saturating_add(self.kept_spare_bytes) >= needed
     }
 
     /// What the free space allows a new file to hold.
     fn affordable_content(&mut self, sparse_from_bytes: Option<u64>) -> io::Result<Content> {
         let free = self.free_bytes()?;
-        let config = &self.config;
-        let needed = config.segment_bytes.saturating_add(config.reserve_bytes);
-        if free.saturating_add(self.kept_spare_bytes) >= needed {
-            self.remove_kept_spare();
+        if self.has_space_for_segment(free) {
+            if !self.has_space_for_segment(free.saturating_sub(self.kept_spare_bytes)) {
+                self.remove_kept_spare();
+            }
             Ok(Content::Zeros)
         } else if sparse_from_bytes.is_some_and(|least| free >= least) {
             Ok(Content::Holes { allocated_bytes: 0 })

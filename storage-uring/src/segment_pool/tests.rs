@@ -6,8 +6,10 @@ use super::recycling::REMOVAL_STEP_BYTES;
 use super::*;
 use crate::config::SegmentZeros;
 use crate::datadir::{DataDir, SEQUENCE_MAX};
+use crate::faults::{FaultEffect, FaultPlan, FaultRule};
 use crate::format::is_zero;
 use crate::recovery::{ImageSource, Window};
+use crate::stats::Shortage;
 
 fn config(data_dir: &Arc<DataDir>, first_seq: u64) -> SegmentPoolConfig {
     SegmentPoolConfig {
@@ -43,7 +45,6 @@ impl Sealed {
         let (mut worker, requests, events) = Worker::new(config(&data_dir, 2), Box::new(|| {}));
         let (sender, fingerprints) = bounded(QUEUE);
         worker.fingerprints = Some(sender);
-        worker.prepare_spare_list();
         worker.check_free_space();
         worker.replenish();
         let segment = data_dir.layout.segment(0, 1);
@@ -147,6 +148,46 @@ fn a_hard_link_to_a_freed_segment_keeps_its_content() {
     std::fs::hard_link(&sealed.segment, &copy).expect("links");
     sealed.free_and_request();
     assert!(std::fs::read(copy).expect("reads") == vec![7; 1 << 20]);
+}
+
+#[test]
+fn a_quota_is_named_until_a_segment_can_be_created_and_leaves_the_kept_spare() {
+    let mut sealed = Sealed::new();
+    let worker = &mut sealed.worker;
+    std::fs::rename(&sealed.segment, worker.kept_spare()).expect("renames");
+    worker.kept_spare_bytes = 1 << 20;
+    let rules = vec![FaultRule {
+        op: FaultOp::SyncSpare,
+        nth: 1,
+        count: 1,
+        effect: FaultEffect::Error(libc::EDQUOT),
+    }];
+    worker.faults = Some(FaultState::new(FaultPlan { rules }));
+    for expected in [Some(Shortage::Quota), None] {
+        worker.add_spare();
+        worker.check_free_space();
+        assert_eq!(worker.gauges.shortage(), expected);
+        assert_eq!(worker.kept_spare().exists(), expected.is_some());
+    }
+}
+
+#[test]
+fn freed_segments_replace_the_held_files_that_were_used() {
+    let mut sealed = Sealed::new();
+    let worker = &mut sealed.worker;
+    let layout = worker.config.data_dir.layout.clone();
+    let mut used = Vec::from_iter(layout.reserve_files(0).take(3));
+    used.insert(0, layout.spare_list(0));
+    for path in &used {
+        std::fs::remove_file(path).expect("removes");
+    }
+    for (seq, path) in (1..).zip(&used) {
+        std::fs::write(layout.segment(0, seq), vec![7; 1 << 20]).expect("writes");
+        let record = Vec::new();
+        worker.free_segment(&FreeRequest { seq, record });
+        assert!(own_bytes(path) >= 64 << 10, "{path:?}");
+        assert!(is_zero(&std::fs::read(path).expect("reads")));
+    }
 }
 
 #[test]

@@ -308,7 +308,8 @@ fn the_directory_of_a_former_core_is_swept_once_there_is_space_again() {
         storage.close().await.expect("closes");
     });
     let recovered = recovered(&data, 1);
-    for held in ["reserve.spare", "spare-kept.fxs"] {
+    let small = (1..=16).map(|number| format!("reserve-{number}.spare"));
+    for held in small.chain(["reserve.spare", "spare-kept.fxs"].map(String::from)) {
         drop(std::fs::remove_file(data.join("core-log/1").join(held)));
     }
     std::fs::create_dir_all(data.join("core-log/0")).expect("creates");

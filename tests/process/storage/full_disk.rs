@@ -9,8 +9,9 @@ use felix_uring::wire::client::{PublishOutcome, RetryClass};
 
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::{code_and_class, Client};
-use crate::support::faults::{did, small_disk};
-use crate::support::{within, PATIENCE};
+use crate::support::command::{felix, run};
+use crate::support::faults::{did, small_disk, small_ext4};
+use crate::support::{eventually, within, PATIENCE};
 
 const RECORD_BYTES: usize = 256 << 10;
 
@@ -60,6 +61,38 @@ async fn a_disk_is_not_reported_full_while_prewritten_segments_take_publishes() 
     assert_eq!(state(), "ok");
     while let PublishOutcome::Accepted { .. } = stream.publish(FIRST, record(0)).await {}
     within(PATIENCE, "the state full", until(&|| state() == "full")).await;
+}
+
+#[test]
+fn the_check_fails_while_no_segment_can_be_created_and_names_the_cause() {
+    let Some(disk) = small_ext4(96 << 20, &["-m", "0", "-N", "100"]) else {
+        return;
+    };
+    let mut brokers = prepare_on(&disk.at);
+    brokers.start_node(0);
+    let admin = brokers.cluster.node(0).admin_addr().to_string();
+    let expect = |code: i32, text: &str| {
+        eventually(&format!("status {code} with {text:?}"), || {
+            let ran = run(&mut felix(&["status", "--check", &admin]), PATIENCE);
+            ran.code() == code && ran.text().contains(text)
+        });
+    };
+    expect(0, "");
+    let filler = disk.fill(12 << 20);
+    expect(1, "less than reserve-bytes and one segment is free");
+    std::fs::remove_file(filler).expect("the filler");
+    expect(0, "");
+
+    let others = disk.at.join("others");
+    std::fs::create_dir(&others).expect("a directory");
+    for number in 0.. {
+        if std::fs::write(others.join(number.to_string()), "").is_err() {
+            break;
+        }
+    }
+    expect(1, "no free inode");
+    std::fs::remove_dir_all(others).expect("the other files");
+    expect(0, "");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -151,7 +184,7 @@ async fn a_disk_of_4096_byte_sectors_is_written_whole() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flush_that_hangs_does_not_hang_the_stop() {
-    let Some(disk) = small_disk(96 << 20) else {
+    let Some(disk) = small_disk(112 << 20) else {
         return;
     };
     let mut brokers = Brokers::prepare_with(1, |spec| {

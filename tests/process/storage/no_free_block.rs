@@ -11,7 +11,7 @@ use crate::manage::Operator;
 use crate::support::brokers::Brokers;
 use crate::support::client::{json_request, Client};
 use crate::support::command::{felix, run};
-use crate::support::faults::{small_disk, small_xfs, SmallDisk};
+use crate::support::faults::{did, small_disk, small_ext4, small_xfs, SmallDisk};
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, read_all, replicated};
 use crate::support::{eventually, PATIENCE};
@@ -30,6 +30,15 @@ struct Scene {
 
 impl Scene {
     fn on(disk: Option<SmallDisk>) -> Option<Self> {
+        Self::of_user(disk, None)
+    }
+
+    /// The broker is an ordinary user, and no block that it frees comes back to it.
+    fn beside_blocks_of_root() -> Option<Self> {
+        Self::of_user(small_ext4(240 << 20, &["-m", "50"]), Some(65_534))
+    }
+
+    fn of_user(disk: Option<SmallDisk>, user: Option<u32>) -> Option<Self> {
         let disk = disk?;
         let mut brokers = prepare(1, |spec| {
             let streams = ["logs", "jobs"].map(|name| replicated(name, 1, "leader"));
@@ -44,7 +53,8 @@ impl Scene {
         std::fs::remove_dir_all(node.data_dir()).unwrap();
         std::fs::create_dir(disk.at.join("data")).unwrap();
         std::os::unix::fs::symlink(disk.at.join("data"), node.data_dir()).unwrap();
-        disk.fill(80 << 20);
+        std::os::unix::fs::chown(disk.at.join("data"), user, user).unwrap();
+        disk.fill(84 << 20);
         brokers.start_all();
         let runtime = Runtime::new().unwrap();
         runtime.block_on(async {
@@ -88,13 +98,22 @@ impl Scene {
         self.brokers.start_all();
     }
 
+    fn token_for_trims(&self) -> String {
+        let permissions =
+            ["trim", "subscribe"].map(|action| format!("stream.{action}:stream:t1/*"));
+        (self.brokers).token_of(|request| request.perms.extend(permissions))
+    }
+
     fn trim_all(&self) {
-        let permission = "stream.trim:stream:t1/*".to_owned();
-        let token = (self.brokers).token_of(|request| request.perms.push(permission));
+        self.trim_before(u64::MAX);
+    }
+
+    fn trim_before(&self, offset: u64) {
+        let token = self.token_for_trims();
         self.runtime.block_on(self.brokers.wait_fresh_status(0));
-        let before = self.brokers.durable_offset(0, "logs");
+        let end = self.brokers.durable_offset(0, "logs");
         let auth = json!({"type": "auth", "token": token, "client_flags": 0x7FFF, "client_features": u32::MAX, "client_features_hi": 0x1F});
-        let trim = json!({"type": "trim_before", "before": before, "expected_offset": before, "shard": 0, "request_id": 1});
+        let trim = json!({"type": "trim_before", "before": offset.min(end), "expected_offset": end, "shard": 0, "request_id": 1});
         self.runtime.block_on(async {
             let client = Client::connect(&self.brokers, 0).await;
             let mut stream = client.open().await;
@@ -106,19 +125,35 @@ impl Scene {
         });
     }
 
-    /// Runs `free`, and waits until segments have gone and publishes are taken again.
-    fn expect_space_from(&self, free: impl FnOnce(&Self)) {
+    /// Runs `free`, and waits until segments have gone.
+    fn expect_freed_segments(&self, free: impl FnOnce(&Self)) {
         let stored = || self.brokers.metric(0, "felix_storage_segment_bytes");
         self.brokers
             .wait_metric(0, "felix_storage_segment_bytes", FREED_BYTES);
         let before = stored();
         free(self);
         eventually("freed segments", || stored() < before - FREED_BYTES);
+    }
+
+    /// Also waits until publishes are taken again.
+    fn expect_space_from(&self, free: impl FnOnce(&Self)) {
+        self.expect_freed_segments(free);
         self.runtime.block_on(async {
             let jobs = read_all(&self.brokers, 0, "jobs", JOBS).await;
             assert_eq!(jobs.len(), JOBS);
             let (_client, mut stream) = client(&self.brokers, 0).await;
             stream.publish_until_taken("jobs").await;
+        });
+    }
+
+    /// Fills 36 MiB of segments, of which `jobs` takes less than a third.
+    fn publish_to_both(&self) {
+        self.runtime.block_on(async {
+            let (_client, mut stream) = client(&self.brokers, 0).await;
+            for _ in 0..40 {
+                stream.must_publish("logs", vec![7; 640 << 10]).await;
+                stream.must_publish("jobs", vec![7; 256 << 10]).await;
+            }
         });
     }
 
@@ -188,9 +223,8 @@ fn a_directory_of_a_release_without_the_spare_files_can_free_space() {
     };
     scene.use_up_segments();
     scene.brokers.stop(0);
-    for file in ["data/meta.spare", "data/core-log/0/reserve.spare"] {
-        std::fs::remove_file(scene.disk.at.join(file)).unwrap();
-    }
+    let remove = r#"rm "$0"/data/meta.spare "$0"/data/core-log/0/reserve*.spare"#;
+    did("sh", &["-c", remove, scene.disk.at.to_str().unwrap()]).unwrap();
     scene.start_on_full_disk();
     scene.expect_space_from(Scene::trim_all);
 }
@@ -250,19 +284,94 @@ fn acks_are_stored_but_leave_room_for_a_trim() {
 
 #[test]
 fn segments_that_a_trim_leaves_half_needed_are_rewritten() {
-    let Some(mut scene) = Scene::on(small_disk(120 << 20)) else {
+    let ordinary = || Scene::on(small_disk(120 << 20));
+    for make in [ordinary, Scene::beside_blocks_of_root] {
+        let Some(mut scene) = make() else {
+            return;
+        };
+        scene.publish_to_both();
+        scene.restart(false);
+        let stored = || scene.brokers.metric(0, "felix_storage_segment_bytes");
+        eventually("the size of the segments", || stored() > FREED_BYTES);
+        scene.trim_all();
+        eventually("rewritten segments", || stored() < (24 << 20) as f64);
+        scene.runtime.block_on(async {
+            let jobs = read_all(&scene.brokers, 0, "jobs", JOBS + 40).await;
+            assert_eq!(jobs.len(), JOBS + 40);
+        });
+    }
+}
+
+#[test]
+fn a_trim_frees_space_after_starts_whose_released_blocks_went_to_root() {
+    let Some(mut scene) = Scene::beside_blocks_of_root() else {
         return;
     };
-    scene.runtime.block_on(async {
-        let (_client, mut stream) = client(&scene.brokers, 0).await;
-        for _ in 0..40 {
-            stream.must_publish("logs", vec![7; 640 << 10]).await;
-            stream.must_publish("jobs", vec![7; 256 << 10]).await;
-        }
-    });
+    scene.use_up_segments();
+    // Each trim is a write that frees no segment.
+    for offset in 1..=3 {
+        scene.restart(offset == 2);
+        scene.trim_before(offset);
+    }
     scene.restart(false);
-    let stored = || scene.brokers.metric(0, "felix_storage_segment_bytes");
-    eventually("the size of the segments", || stored() > FREED_BYTES);
-    scene.trim_all();
-    eventually("rewritten segments", || stored() < (24 << 20) as f64);
+    scene.expect_freed_segments(Scene::trim_all);
+}
+
+/// Runs `copy` in the directory above the stopped broker's `data`.
+fn frees_space_after(copy: &str, disk: Option<SmallDisk>) {
+    let Some(mut scene) = Scene::on(disk) else {
+        return;
+    };
+    scene.brokers.stop(0);
+    let script = format!(r#"cd "$0" && {copy}"#);
+    did("sh", &["-c", &script, scene.disk.at.to_str().unwrap()]).unwrap();
+    scene.brokers.start_all();
+    scene.use_up_segments();
+    scene.restart(false);
+    scene.expect_freed_segments(Scene::trim_all);
+}
+
+#[test]
+fn a_trim_frees_space_after_a_sparse_copy() {
+    let copy = "mv data old && cp -a --sparse=always old data && rm -r old";
+    frees_space_after(copy, small_disk(120 << 20));
+}
+
+#[test]
+fn a_trim_frees_space_beside_a_copy_that_shares_blocks() {
+    // The copy keeps the prewritten segments, so the disk needs as much room again.
+    let copy = "cp -a --reflink=always data copy && truncate -s -48M filler";
+    frees_space_after(copy, small_xfs());
+}
+
+#[test]
+fn a_trim_on_a_full_disk_names_the_streams_that_hold_the_segments() {
+    let Some(scene) = Scene::on(small_disk(120 << 20)) else {
+        return;
+    };
+    scene.use_up_segments();
+    eventually("the largest stream in the status", || {
+        let problems = scene.brokers.status(0)["problems"].to_string();
+        problems.contains(&format!("what its segments hold: {LOGS} ("))
+    });
+    let trim = |token: String| {
+        let mut command = felix(&["trim", "stream/t1/default/jobs", "--all", "--yes"]);
+        command
+            .args(["--server-name", "localhost", "--addr"])
+            .arg(scene.brokers.cluster.node(0).client_addr().to_string())
+            .env("FELIX_CA_FILE", scene.brokers.cluster.ca())
+            .env("FELIX_AUTH_TOKEN", token);
+        let ran = run(&mut command, PATIENCE);
+        assert_eq!(ran.code(), 0, "{ran:?}");
+        ran.stderr
+    };
+    let warning = trim(scene.token_for_trims());
+    assert!(warning.contains(&format!("hold: {LOGS} (")), "{warning}");
+    let only_jobs =
+        ["trim", "subscribe"].map(|action| format!("stream.{action}:stream:t1/default/jobs"));
+    let warning = trim((scene.brokers).token_of(|request| request.perms = only_jobs.into()));
+    assert!(
+        warning.contains("hold: other streams (") && !warning.contains(LOGS),
+        "{warning}"
+    );
 }
