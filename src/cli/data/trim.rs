@@ -1,13 +1,15 @@
 //! `trim`: raises the floors of a stream's shards.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
 use clap::Args;
 use felix_uring_client::{request, Client};
 use felix_uring_protocol::catalog::policy::format_time;
-use felix_uring_protocol::wire::client::later::{self, TrimBefore, TrimOk};
+use felix_uring_protocol::wire::client::later::{self, FullDiskTrimOk, TrimBefore};
 use felix_uring_protocol::wire::client::messages::{GroupDeadLetterList, GroupDeadLetters};
+use felix_uring_server::logging::one_line;
 use serde::Serialize;
 use serde_json::json;
 
@@ -21,6 +23,7 @@ use crate::manage::listing;
 
 /// How far a time may be ahead of the brokers', so that a script can pass the present one.
 const CLOCK_SLACK_US: u64 = 2 * SECOND_US;
+const MEBIBYTE: f64 = (1 << 20) as f64;
 
 pub(super) const HELP: &str = "Examples:\n  \
     felix-uring trim stream/t1/default/events --before 7d --dry-run\n  \
@@ -78,7 +81,7 @@ impl Trim {
             );
         }
         // A trim may be what frees a full disk, so it does not depend on the groups' logs.
-        let warnings = losses_of_groups(client, &cuts)
+        let mut warnings = losses_of_groups(client, &cuts)
             .await
             .unwrap_or_else(|error| {
                 vec![format!(
@@ -87,15 +90,46 @@ impl Trim {
             });
         let rows = Vec::from_iter(cuts.iter().map(|cut| json!(cut)));
         let columns = ["shard", "oldest", "before", "end"];
-        let trim = each(&cuts, async |cut| cut.apply(client).await);
+        let mut answers = Vec::new();
+        let trim = async {
+            answers = each(&cuts, async |cut| cut.apply(client).await).await?;
+            Ok(())
+        };
         let (mut json, text) = self
             .consent
             .run(&listing(&change, &warnings), (&columns, &rows), &name, trim)
             .await?;
+        if let Some(warning) = full_disk_warning(&answers) {
+            eprintln!("warning: {warning}");
+            warnings.push(warning);
+        }
         json["change"] = change.into();
         json["warnings"] = warnings.into();
         Ok((json, text))
     }
+}
+
+/// Says what else keeps the segments of the leaders whose disks are full.
+fn full_disk_warning(answers: &[FullDiskTrimOk]) -> Option<String> {
+    // Shards on one core report the same bytes, so they must not be added up.
+    let mut most_bytes = BTreeMap::new();
+    for holder in answers.iter().flat_map(|answer| &answer.full_disk_held_by) {
+        let name = holder.name.as_deref().unwrap_or("other streams");
+        let bytes = most_bytes.entry(name).or_insert(0);
+        *bytes = holder.bytes.max(*bytes);
+    }
+    let mut holders = Vec::from_iter(most_bytes);
+    holders.sort_by_key(|(_, bytes)| Reverse(*bytes));
+    let describe = |(name, bytes): &(&str, u64)| {
+        format!("{} ({:.1} MiB)", one_line(name), *bytes as f64 / MEBIBYTE)
+    };
+    let list = Vec::from_iter(holders.iter().map(describe)).join(", ");
+    (!holders.is_empty()).then(|| {
+        format!(
+            "a leader's disk is full, and a segment is freed only when at most half of it is still needed. \
+             If publishes stay refused, trim or remove what else those segments hold: {list}"
+        )
+    })
 }
 
 /// The trim of one shard.
@@ -120,7 +154,7 @@ impl Cut {
         self.before > self.oldest
     }
 
-    async fn apply(&self, client: &Client) -> Result<TrimOk> {
+    async fn apply(&self, client: &Client) -> Result<FullDiskTrimOk> {
         let Self { shard, before, .. } = *self;
         let request = request!(
             client,

@@ -97,11 +97,17 @@ pub(super) fn status_text(status: &Value) -> String {
     );
     line("written", fill(storage, &form));
     for dir in list("data_dirs") {
+        let lack = match dir["shortage"]["cause"].as_str() {
+            Some("inodes") => ", but no inode",
+            Some("quota") => ", but over its quota",
+            _ => "",
+        };
         line(
             "directory",
             fill(dir, "<path>  <state>  cores <cores>  ")
                 + &mebibytes(&dir["free_bytes"])
-                + " free",
+                + " free"
+                + lack,
         );
     }
     if !catalog.is_null() {

@@ -10,6 +10,7 @@ use serde_json::{json, Value};
 use super::context::{shard_of, Slice};
 use super::EventLoop;
 use crate::event_loop::host::{Host, Network, Storage};
+use crate::shared::space::{Holder, ShortDisk};
 use crate::shared::{CoreSnapshot, HeldSnapshot, ShardFailure, StorageSnapshot};
 use tally::Tally;
 
@@ -116,7 +117,18 @@ impl<H: Host> EventLoop<H> {
         let has_room = headroom > 0 || stats.ready_segments + stats.spare_segments > 0;
         let is_full = storage.is_full() || !has_room;
         state.is_full[core].store(is_full, std::sync::atomic::Ordering::Relaxed);
+        state.set_short_disk(core, self.short_disk());
         state.publish_with_followers(core, tally.began, snapshot, tally.leader.followers);
+    }
+
+    fn short_disk(&self) -> Option<ShortDisk> {
+        let storage = &self.cx.storage;
+        let cause = storage.shortage()?;
+        let parts = self.cx.main_logs().map(|(shard, log)| Holder {
+            shard: Arc::clone(shard),
+            bytes: storage.stored_bytes(log),
+        });
+        Some(ShortDisk::new(cause, parts))
     }
 
     fn answer_inquiries(&self, tally: &mut Tally) {

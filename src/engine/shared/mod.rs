@@ -10,6 +10,7 @@ mod notices;
 mod process;
 mod routing;
 mod snapshot;
+pub(crate) mod space;
 mod state;
 mod stop;
 pub(crate) mod usage;

@@ -17,6 +17,7 @@ use serde_json::{json, Value};
 
 use super::inquiries::Inquiries;
 use super::lag::{CoreSizes, FollowerLag, Inquiry, LagInquiry};
+use super::space::ShortDisk;
 use super::{CatalogSnapshot, CorePace, CoreSnapshot, MemberSnapshot, ShardFailure};
 use crate::metrics::MetricsHub;
 
@@ -98,6 +99,8 @@ pub struct SharedState {
     saved: AtomicU64,
     /// By core, whether it has no room left for publishes.
     pub(crate) is_full: Vec<AtomicBool>,
+    /// By core, why it can create no segment.
+    short_disks: Vec<Mutex<Option<Arc<ShortDisk>>>>,
     paces: Vec<CorePace>,
     /// By core, about how many client connections it has.
     pub client_counts: Arc<[AtomicU32]>,
@@ -125,6 +128,7 @@ impl SharedState {
             saved: AtomicU64::new(0),
             served: (0..info.cores).map(|_| AtomicU64::new(0)).collect(),
             is_full: (0..info.cores).map(|_| AtomicBool::new(false)).collect(),
+            short_disks: (0..info.cores).map(|_| Mutex::default()).collect(),
             client_counts: (0..info.cores).map(|_| AtomicU32::new(0)).collect(),
             paces: (0..info.cores).map(|_| CorePace::default()).collect(),
             info,
@@ -403,6 +407,14 @@ impl SharedState {
         Some(lock(&self.cores[core]).as_ref()?.snapshot.storage.clone())
     }
 
+    pub(crate) fn short_disk(&self, core: usize) -> Option<Arc<ShortDisk>> {
+        lock(&self.short_disks[core]).clone()
+    }
+
+    pub(crate) fn set_short_disk(&self, core: usize, disk: Option<ShortDisk>) {
+        *lock(&self.short_disks[core]) = disk.map(Arc::new);
+    }
+
     fn data_dirs(&self) -> Value {
         let dirs = self.disks.get().into_iter().flat_map(|disks| &disks.dirs);
         let is_full = |core: &usize| self.is_full[*core].load(Ordering::Relaxed);
@@ -417,7 +429,11 @@ impl SharedState {
                 Some(_) => "ok",
             };
             let path = path.to_string_lossy();
-            json!({ "path": path, "cores": cores, "free_bytes": free_bytes, "state": state })
+            let short = Vec::from_iter(cores.iter().filter_map(|core| self.short_disk(*core)));
+            json!({
+                "path": path, "cores": cores, "free_bytes": free_bytes, "state": state,
+                "shortage": ShortDisk::describe(&short),
+            })
         })
         .collect()
     }

@@ -146,8 +146,33 @@ pub fn own_problems(status: &Value) -> Vec<String> {
             .filter(|(holds, _)| *holds)
             .map(|(_, what)| what.to_string()),
     );
+    problems.extend(
+        items(&status["data_dirs"])
+            .iter()
+            .filter_map(shortage_problem),
+    );
     problems.extend(items(&status["key_troubles"]).iter().map(key_problem));
     problems
+}
+
+fn shortage_problem(dir: &Value) -> Option<String> {
+    let cause = match dir["shortage"]["cause"].as_str()? {
+        "inodes" => "its file system has no free inode (see `df -i`); delete other files",
+        "quota" => "the broker's user or group has reached its quota; raise the quota",
+        _ => "less than reserve-bytes and one segment is free; free some space",
+    };
+    let path = dir["path"].as_str().unwrap_or_default();
+    let mut problem = format!("no new segment can be created in {path}: {cause}");
+    let describe = |holder: &Value| {
+        let mebibytes = holder["bytes"].as_f64().unwrap_or(0.0) / f64::from(1 << 20);
+        let name = holder["name"].as_str().unwrap_or_default();
+        format!("{name} ({mebibytes:.1} MiB)")
+    };
+    let largest = Vec::from_iter(items(&dir["shortage"]["largest"]).iter().map(describe));
+    if !largest.is_empty() {
+        problem += &format!(", or trim what its segments hold: {}", largest.join(", "));
+    }
+    Some(problem)
 }
 
 fn key_problem(trouble: &Value) -> String {

@@ -265,9 +265,9 @@ impl Clients {
         mut request: Box<ClientQuery>,
         reply: Reply,
     ) {
-        let (origin, request_id, bytes) = (request.origin, request.request_id, request.bytes);
+        let (origin, bytes) = (request.origin, request.bytes);
         if let Query::Trim = request.query {
-            return self.respond(cx, origin, bytes, |it| it.answer_trim(request_id, reply));
+            return self.respond(cx, origin, bytes, |it| it.answer_trim(&request, reply));
         }
         if let Query::Groups = request.query {
             return self.respond(cx, origin, bytes, |it| it.answer_groups(&request, reply));

@@ -3,12 +3,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_protocol::auth::{Action, Resource};
 use felix_uring_protocol::catalog::RouteTable;
+use felix_uring_protocol::ids::{ShardId, ShardKind};
 use felix_uring_protocol::machines::client_code::{invalid, of_route_refusal};
 use felix_uring_protocol::machines::client_session::Requested;
 use felix_uring_protocol::machines::ownership::RouteRefusal;
 use felix_uring_protocol::machines::stream::MAX_TRIM_NOTE_BYTES;
-use felix_uring_protocol::wire::client::later::{NotedCursorError, TrimBefore, TrimOk};
+use felix_uring_protocol::wire::client::later::{
+    DiskHolder, FullDiskTrimOk, NotedCursorError, TrimBefore,
+};
 use felix_uring_protocol::wire::client::messages::{CursorErrorReason, PublishErrorAnswer};
 use felix_uring_protocol::wire::client::{Answer, Blob, ErrorCode, Features, Refusal, WireCode};
 
@@ -16,10 +20,11 @@ use super::auth::Identity;
 use super::requests::{found, shard_at};
 use super::stream::{client_code, Stream};
 use crate::event_loop::context::{
-    Failure, Query, Reply, Response, StreamOp, StreamReply, TrimOp, TrimReply, Work,
+    ClientQuery, Failure, Query, Reply, Response, StreamOp, StreamReply, TrimOp, TrimReply, Work,
 };
 use crate::event_loop::host::Host;
 use crate::event_loop::internal_fault::internal_fault;
+use crate::shared::space::LISTED_HOLDERS;
 
 impl<H: Host> Stream<'_, H> {
     pub(super) fn trim(&mut self, routes: &RouteTable, identity: &Identity, request: &TrimBefore) {
@@ -61,14 +66,13 @@ impl<H: Host> Stream<'_, H> {
         Ok(())
     }
 
-    pub(super) fn answer_trim(&mut self, request_id: u64, reply: Reply) {
+    pub(super) fn answer_trim(&mut self, request: &ClientQuery, reply: Reply) {
+        let request_id = request.request_id;
         let refusal = match reply {
             Ok(Response::Stream(StreamReply::Trim(TrimReply::Done { offset, oldest }))) => {
-                return self.answer_later(&TrimOk {
-                    request_id,
-                    offset,
-                    oldest,
-                })
+                let held_by = self.holders_of_full_disk(request);
+                let answer = FullDiskTrimOk::new(request_id, offset, oldest, held_by);
+                return self.answer_later(&answer);
             }
             Ok(Response::Stream(StreamReply::Mismatch { tail })) => {
                 return self.answer(super::at_leader::mismatch(request_id, tail))
@@ -91,6 +95,49 @@ impl<H: Host> Stream<'_, H> {
             Err(why) => why.to_client(true),
         };
         self.refuse_trim(request_id, refusal);
+    }
+
+    /// What else the segments of the trimmed shard's core hold, if that core can create no segment. Streams that the
+    /// token may not read are added up without a name.
+    fn holders_of_full_disk(&self, request: &ClientQuery) -> Vec<DiskHolder> {
+        let disk = self.cx.state.short_disk(request.core.into());
+        let Some((disk, identity)) = disk.zip(self.state.identity.as_ref()) else {
+            return Vec::new();
+        };
+        let may_read = |shard: &ShardId| {
+            let [tenant, namespace, name] = shard.names();
+            let (action, resource) = match shard.kind {
+                ShardKind::Stream => (
+                    Action::StreamSubscribe,
+                    Resource::stream(tenant, namespace, name),
+                ),
+                ShardKind::Cache => (
+                    Action::CacheRead,
+                    Resource::Cache {
+                        tenant,
+                        namespace,
+                        cache: name,
+                    },
+                ),
+            };
+            identity.grant.allows(action, &resource)
+        };
+        let mut listed = Vec::new();
+        let mut unnamed_bytes = 0;
+        for holder in &disk.holders {
+            if holder.shard.stream_digest() == request.shard.stream_digest() {
+                continue;
+            }
+            if listed.len() < LISTED_HOLDERS && may_read(&holder.shard) {
+                listed.push(DiskHolder::new(Some(holder.name()), holder.bytes));
+            } else {
+                unnamed_bytes += holder.bytes;
+            }
+        }
+        if unnamed_bytes > 0 {
+            listed.push(DiskHolder::new(None, unnamed_bytes));
+        }
+        listed
     }
 
     /// Unlike other refusals of a leader, this leaves the QUIC stream open.

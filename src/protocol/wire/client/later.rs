@@ -38,6 +38,48 @@ message! {
 }
 
 message! {
+    /// A [`TrimOk`] with all its fields. `full_disk_held_by` is empty unless the leader can create no segment.
+    #[non_exhaustive]
+    "trim_ok" FullDiskTrimOk {
+        request_id: u64,
+        offset?: u64,
+        oldest: u64,
+        full_disk_held_by~: Vec<DiskHolder>,
+    }
+}
+
+impl FullDiskTrimOk {
+    pub fn new(
+        request_id: u64,
+        offset: Option<u64>,
+        oldest: u64,
+        held_by: Vec<DiskHolder>,
+    ) -> Self {
+        Self {
+            request_id,
+            offset,
+            oldest,
+            full_disk_held_by: held_by,
+        }
+    }
+}
+
+/// A stream or cache that shares segments with a trimmed shard.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DiskHolder {
+    /// `None` for the sum of those that are not listed, or that the token may not read.
+    pub name: Option<String>,
+    pub bytes: u64,
+}
+
+impl DiskHolder {
+    pub fn new(name: Option<String>, bytes: u64) -> Self {
+        Self { name, bytes }
+    }
+}
+
+message! {
     /// The position was trimmed, with this note.
     "subscribe_cursor_error" NotedCursorError {
         reason: CursorErrorReason,
