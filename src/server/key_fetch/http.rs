@@ -36,7 +36,7 @@ type AnyResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 /// The client for the requests of one fetch.
 pub(super) struct Http {
     tls: ClientConfig,
-    proxies: Matcher,
+    has_authorities: bool,
     deadline: Instant,
 }
 
@@ -46,13 +46,13 @@ impl Http {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         // Unlike the broker's own provider, this one has the suites of TLS 1.2, where many load balancers end.
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = crate::tls::ring_provider();
         let tls = ClientConfig::builder_with_provider(provider.into())
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?;
         Ok(Self {
+            has_authorities: !roots.is_empty(),
             tls: tls.with_root_certificates(roots).with_no_client_auth(),
-            proxies: proxies(|name| std::env::var(name).ok()),
             deadline: Instant::now() + FETCH_TIMEOUT,
         })
     }
@@ -60,18 +60,19 @@ impl Http {
     /// The error is a message for operators, without the proxy's password.
     pub(super) async fn get(&self, text: &str) -> Result<Value, String> {
         let url = KeyUrl::parse(text).map_err(|why| format!("{text:.200}: {why}"))?;
-        if let Some(variable) = unreadable_proxy(&url, |name| std::env::var(name).ok()) {
-            // Its value may hold a password.
+        if url.has_tls && !self.has_authorities {
             return Err(format!(
-                "{text:.200}: {variable} is not the URL of a proxy; write it like http://HOST:PORT, with special \
-                 characters of a password as %XX"
+                "{text:.200}: this host has no certificate authorities; install ca-certificates, or name a file of \
+                 them in SSL_CERT_FILE"
             ));
         }
-        // A proxy would reach its own loopback, and could alter an answer without TLS.
-        let proxy = self
-            .proxies
-            .intercept(&url.uri)
-            .filter(|_| !url.is_loopback);
+        let proxy = proxy_for(&url, |name| std::env::var(name).ok()).map_err(|variable| {
+            // Its value may hold a password.
+            format!(
+                "{text:.200}: {variable} is not the URL of a proxy; write it like http://HOST:PORT, with special \
+                 characters of a password as %XX"
+            )
+        })?;
         let answer = async {
             let addresses = self.in_time(first_hop(&url, proxy.as_ref())).await?;
             let attempt = |address| self.in_time(self.get_at(address, &url.uri, proxy.as_ref()));
@@ -133,38 +134,27 @@ fn first_set(
     set.find(|(_, value)| !value.is_empty())
 }
 
-fn https_proxy(variable: impl Fn(&str) -> Option<String>) -> Option<(&'static str, String)> {
-    first_set(
-        &["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"],
-        variable,
-    )
-}
-
-fn exempt_hosts(variable: impl Fn(&str) -> Option<String>) -> String {
-    first_set(&["NO_PROXY", "no_proxy"], variable).map_or(String::new(), |(_, hosts)| hosts)
-}
-
-fn proxies(variable: impl Fn(&str) -> Option<String>) -> Matcher {
-    let proxy = https_proxy(&variable).map_or(String::new(), |(_, proxy)| proxy);
-    Matcher::builder()
-        .https(proxy)
-        .no(exempt_hosts(&variable))
-        .build()
-}
-
-/// The variable that names the proxy for `url`, if it cannot be parsed. `Matcher` would ignore it, and connect directly.
-fn unreadable_proxy(
+/// The proxy for `url`, if it needs one. The error is the name of a variable that cannot be parsed.
+fn proxy_for(
     url: &KeyUrl,
     variable: impl Fn(&str) -> Option<String>,
-) -> Option<&'static str> {
-    let (name, proxy) = https_proxy(&variable)?;
-    let exempt = exempt_hosts(&variable);
-    let intercepts = |proxy: &str| {
-        let matcher = Matcher::builder().all(proxy).no(exempt.as_str()).build();
-        matcher.intercept(&url.uri).is_some()
+) -> Result<Option<Intercept>, &'static str> {
+    let names = ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"];
+    // A proxy would reach its own loopback, and could alter an answer without TLS.
+    let Some((name, proxy)) = first_set(&names, &variable).filter(|_| !url.is_loopback) else {
+        return Ok(None);
     };
-    let needs_proxy = !url.is_loopback && intercepts("http://proxy");
-    (needs_proxy && !intercepts(&proxy)).then_some(name)
+    let exempt = first_set(&["NO_PROXY", "no_proxy"], &variable);
+    let exempt = exempt.map_or(String::new(), |(_, hosts)| hosts);
+    let intercept = |proxy: &str| {
+        let builder = Matcher::builder().https(proxy).no(exempt.as_str());
+        Ok(builder.build_strict().or(Err(name))?.intercept(&url.uri))
+    };
+    // A host that needs no proxy is not held up by a broken variable.
+    match intercept("http://proxy")? {
+        Some(_) => intercept(&proxy),
+        None => Ok(None),
+    }
 }
 
 fn host_of(uri: &Uri) -> &str {
@@ -268,7 +258,7 @@ mod tests {
     fn a_proxy_that_cannot_be_parsed_is_not_passed_over() {
         let check = |url: &str, variables: &[(&str, &str)]| {
             let value = |name: &str| Some(variables.iter().find(|it| it.0 == name)?.1.to_owned());
-            unreadable_proxy(&KeyUrl::parse(url).unwrap(), value)
+            proxy_for(&KeyUrl::parse(url).unwrap(), value).err()
         };
         let remote = "https://keys.example/jwks";
         for broken in ["http://proxy host:3128", "htp://proxy:3128", "http://"] {
@@ -290,8 +280,8 @@ mod tests {
             "https_proxy" => Some("http://proxy:3128".to_owned()),
             _ => None,
         };
-        let url = Uri::from_static("https://keys.example/jwks");
-        let proxy = proxies(variable).intercept(&url).unwrap();
+        let url = KeyUrl::parse("https://keys.example/jwks").unwrap();
+        let proxy = proxy_for(&url, variable).unwrap().unwrap();
         assert_eq!(proxy.uri().host(), Some("proxy"));
     }
 }

@@ -47,6 +47,7 @@ pub(crate) use identity::host_names_in;
 pub use identity::{certificate_names_node, peer_names};
 pub use peer::{PeerTls, PeerTlsPaths};
 pub use provider::crypto_provider;
+pub(crate) use provider::ring_provider;
 pub use rotate::{CertEvent, CertWatch};
 
 /// The application protocol between brokers.

@@ -335,6 +335,7 @@ pub struct Tls {
     key: Vec<u8>,
 }
 
+#[expect(deprecated, reason = "ring is the only provider in the tree")]
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

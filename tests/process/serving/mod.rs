@@ -3,6 +3,7 @@
 
 mod access;
 mod admin_access;
+mod authorities;
 mod capacity;
 mod clock;
 mod cores;
