@@ -9,8 +9,9 @@ use toml::de::{DeTable, DeValue};
 
 use super::args::ServeArgs;
 use super::cores::CoreSelection;
-use super::dirs::{join, DATA_DIR, DEFAULT_DATA_DIR};
+use super::dirs::{join, split, DATA_DIR, DEFAULT_DATA_DIR};
 use super::error::{shown, ConfigError};
+use super::home;
 use super::settings::{Absent, Kind, Setting, Unit, SETTINGS};
 use super::variables::misspelling_of;
 
@@ -82,7 +83,8 @@ pub(super) fn gather(
         }
     }
     let variable = |name: &str| environment.iter().find(|(key, _)| key == name);
-    let from_environment = variable("FELIX_CONFIG").map(|(_, value)| PathBuf::from(value));
+    let from_environment =
+        variable("FELIX_CONFIG").map(|(_, value)| PathBuf::from(without_line_end(value)));
     if let Some(file) = args.config.clone().or(from_environment) {
         read_file(&or_other_name(file), &mut values, errors);
     }
@@ -146,6 +148,18 @@ fn or_other_name(file: PathBuf) -> PathBuf {
     }
 }
 
+/// A variable's value without the line ending that a file from Windows, or a secret, leaves on it. Earlier releases took
+/// that for a part of the name, so a data directory that they made under such a name keeps it.
+fn without_line_end(value: &str) -> &str {
+    let trimmed = value.trim_end_matches(['\r', '\n']);
+    let is_made = |dir: &String| home::expand(dir.as_ref()).is_some_and(|dir| dir.is_dir());
+    if trimmed != value && split(value).last().is_some_and(is_made) {
+        value
+    } else {
+        trimmed
+    }
+}
+
 fn read_environment(
     environment: &[(String, String)],
     values: &mut Values,
@@ -157,7 +171,10 @@ fn read_environment(
         .collect();
     for (key, value) in environment {
         if let Some((_, setting)) = variables.iter().find(|(name, _)| name == key) {
-            let (text, origin) = (value.clone(), Origin::Environment(key.clone()));
+            let (text, origin) = (
+                without_line_end(value).to_owned(),
+                Origin::Environment(key.clone()),
+            );
             values.insert(setting.name, Found { text, origin });
             continue;
         }

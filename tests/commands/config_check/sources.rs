@@ -39,6 +39,29 @@ fn flag_over_environment_over_file_over_default() {
 }
 
 #[test]
+fn a_variable_loses_its_line_ending_unless_a_data_directory_was_made_with_it() {
+    let mut site = Site::new();
+    site.write_config("node-id = \"broker-1\"\n");
+    site.args = ServeArgs::default();
+    for (variable, name) in [
+        ("FELIX_CONFIG", "broker.toml"),
+        ("FELIX_CATALOG", "catalog.toml"),
+        ("FELIX_DATA_DIR", "data"),
+    ] {
+        site.env(variable, &format!("{}\r", site.file(name).display()));
+    }
+    assert_eq!(
+        site.load().expect("good").config.data_dirs(),
+        [site.file("data")]
+    );
+    std::fs::create_dir(site.file("data\r")).expect("made");
+    assert_eq!(
+        site.load().expect("good").config.data_dirs(),
+        [site.file("data\r")]
+    );
+}
+
+#[test]
 fn misspelt_keys_and_variables_are_named_with_the_nearest() {
     let mut site = Site::new();
     site.write_config("\nsegmnet-bytes = 1\n");
