@@ -169,3 +169,26 @@ fn a_key_beside_a_shard_draws_one_warning() {
     );
     assert_eq!(ran.stderr.matches("warning").count(), 1, "{ran:?}");
 }
+
+#[test]
+fn dumps_of_kcat_and_rpk_are_imported_with_a_warning_for_each_kind_of_loss() {
+    let brokers = start(1);
+    let lines = [
+        json!({"topic": "a", "value": "of rpk", "headers": []}),
+        json!({"topic": "a", "payload": "of kcat", "ts": 1, "headers": ["trace", "7"]}),
+        json!({"topic": "a", "payload": null, "ts": 2}),
+        json!({"topic": "a", "value": null, "timestamp": 3, "headers": [{"key": "trace"}]}),
+    ];
+    let path = brokers.cluster.dir().join("input");
+    fs::write(&path, lines.map(|line| format!("{line}\n")).concat()).unwrap();
+    let addr = brokers.cluster.node(0).client_addr();
+    let mut command = shell(&brokers, addr, "publish --from-json");
+    let ran = run(command.stdin(fs::File::open(path).unwrap()), PATIENCE);
+    assert_eq!(ran.code(), 0, "{ran:?}");
+    for warning in ["2 has headers", "2 has a time", "3 is a tombstone"] {
+        assert!(ran.stderr.contains(warning), "{ran:?}");
+    }
+    assert_eq!(ran.stderr.matches("warning").count(), 3, "{ran:?}");
+    let consumed = run(&mut shell(&brokers, addr, "consume"), PATIENCE);
+    assert_eq!(consumed.stdout, "of rpk\nof kcat\n\n\n");
+}

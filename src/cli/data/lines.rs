@@ -1,6 +1,5 @@
 //! Cuts the input of `publish` into records, and sorts them into a batch for each shard.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::{BufRead, ErrorKind, Read};
 use std::ops::Range;
@@ -10,7 +9,7 @@ use felix_uring_protocol::limits::MAX_RECORD_BYTES;
 use felix_uring_protocol::wire::internal::Payloads;
 use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
 
-use super::print::{parse_json, Destination};
+use super::print::{parse_json, Destination, Dropped, Line};
 
 /// The most that one read takes, and so about the size of a batch.
 pub(super) const READ_BYTES: usize = 256 << 10;
@@ -38,12 +37,6 @@ impl Keys {
     }
 }
 
-/// The record in one line.
-struct Line<'a> {
-    payload: Cow<'a, [u8]>,
-    destination: Destination,
-}
-
 pub(super) struct Batch {
     pub shard: u32,
     /// That of its first record. Keys are not stored, so it routes the others too.
@@ -59,8 +52,8 @@ pub(super) struct Splitter {
     pub shards: u32,
     pub routing: Routing,
     pub lines_done: u64,
-    /// The first line whose key was ignored for its shard.
-    pub ignored_key_line: Option<u64>,
+    /// Each warning is printed once.
+    pub warned_of: Vec<Dropped>,
 }
 
 /// Adds ascending line numbers to a list of ranges.
@@ -161,32 +154,25 @@ impl Splitter {
             return Ok(Some(Line {
                 payload: line.into(),
                 destination: Destination::Shard(0),
+                dropped: Vec::new(),
             }));
         }
         let number = self.lines_done + 1;
         let parsed = parse_json(line)
             .map_err(|why| format!("line {number} is not a record of `consume --json`: {why}"))?;
-        let Some((destination, payload)) = parsed else {
-            return Ok(None);
-        };
-        if payload.len() > MAX_RECORD_BYTES as usize {
+        if (parsed.as_ref()).is_some_and(|line| line.payload.len() > MAX_RECORD_BYTES as usize) {
             return Err(format!(
                 "line {number} is longer than the {MAX_RECORD_BYTES} bytes of a record"
             ));
         }
-        Ok(Some(Line {
-            payload: payload.into(),
-            destination,
-        }))
+        Ok(parsed)
     }
 
     fn key_of<'a>(&'a self, record: &'a Line) -> Option<&'a [u8]> {
         let line = &*record.payload;
         match &self.keys {
             Keys::OfShards(keys) => Some(match &record.destination {
-                Destination::Shard(shard) | Destination::ShardBesideKey(shard) => {
-                    &keys[*shard as usize % keys.len()]
-                }
+                Destination::Shard(shard) => &keys[*shard as usize % keys.len()],
                 Destination::Key(key) => key,
             }),
             Keys::Fixed(key) => key.as_deref(),
@@ -199,22 +185,26 @@ impl Splitter {
         }
     }
 
-    fn note_ignored_key(&mut self, records: &[Option<Line>]) {
-        if self.ignored_key_line.is_some() || !matches!(self.keys, Keys::OfShards(_)) {
-            return;
-        }
-        let has_both = |line: &Line| matches!(line.destination, Destination::ShardBesideKey(_));
-        let index = records
-            .iter()
-            .position(|record| record.as_ref().is_some_and(has_both));
-        self.ignored_key_line = index.map(|index| self.lines_done + 1 + index as u64);
-        if let Some(number) = self.ignored_key_line {
-            eprintln!("warning: line {number} has both `shard` and `key`; such lines go to their shard, so remove `shard` to route them by key");
+    fn warn_of_dropped(&mut self, number: u64, line: &Line) {
+        for dropped in &line.dropped {
+            // With a key from a flag, the line's `shard` is ignored too.
+            let is_moot =
+                *dropped == Dropped::KeyBesideShard && !matches!(self.keys, Keys::OfShards(_));
+            if !is_moot && !self.warned_of.contains(dropped) {
+                self.warned_of.push(*dropped);
+                eprintln!("warning: line {number} {}", dropped.warning());
+            }
         }
     }
 
     fn sort(&mut self, records: &[Option<Line>]) -> Result<Vec<Batch>, String> {
-        self.note_ignored_key(records);
+        if self.is_json {
+            for (number, record) in (self.lines_done + 1..).zip(records) {
+                if let Some(line) = record {
+                    self.warn_of_dropped(number, line);
+                }
+            }
+        }
         let mut by_shard = BTreeMap::new();
         for (number, record) in (self.lines_done + 1..).zip(records) {
             let Some(record) = record else { continue };
@@ -263,7 +253,7 @@ mod tests {
             shards,
             routing,
             lines_done: 0,
-            ignored_key_line: None,
+            warned_of: Vec::new(),
         };
         let mut input = std::io::BufReader::with_capacity(capacity, text.as_bytes());
         let mut found = Vec::new();
@@ -314,7 +304,7 @@ mod tests {
         #[test]
         fn every_line_keeps_its_number_and_shard_however_reads_cut_it(text in "[ab,\r\n]{0,60}", capacity in 1..20usize) {
             let (shards, routing) = (3, Routing::Modulo);
-            let mut splitter = Splitter { keys: Keys::Before(b",".into()), is_json: false, shards, routing, lines_done: 0, ignored_key_line: None };
+            let mut splitter = Splitter { keys: Keys::Before(b",".into()), is_json: false, shards, routing, lines_done: 0, warned_of: Vec::new() };
             let mut input = std::io::BufReader::with_capacity(capacity, text.as_bytes());
             let mut found = Vec::new();
             while let batches @ [_, ..] = &splitter.read(&mut input).unwrap()[..] {

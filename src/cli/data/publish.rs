@@ -155,7 +155,7 @@ impl Publish {
             shards,
             routing,
             lines_done: 0,
-            ignored_key_line: None,
+            warned_of: Vec::new(),
         };
         let (sender, input) = mpsc::channel(1);
         if let Some(path) = &self.file {
