@@ -2,6 +2,7 @@
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::error::Error;
+use std::future::Future;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -23,7 +24,7 @@ use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::cluster::locked;
 use super::workers::{Attempt, Fault};
@@ -36,6 +37,8 @@ const IDLE_TIMEOUT_MS: u32 = 4000;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// In TLS 1.3 a server refuses a client's certificate only after the client has finished its handshake.
 const VERDICT_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long an address is tried before the next one is tried too, as RFC 8305 suggests.
+const HEAD_START: Duration = Duration::from_millis(250);
 const RECEIVE_BUFFER_BYTES: usize = 8 << 20;
 
 type AnyResult<T> = Result<T, Box<dyn Error>>;
@@ -143,14 +146,14 @@ impl Dialler {
         Ok(Link::new(node, &self.runtime, connection, send, receive))
     }
 
-    /// Tries all addresses of `host_port` at once, and keeps the first that answers.
+    /// Tries the addresses of `host_port`, and keeps the first that answers.
     pub(super) fn dial(&self, node: &NodeId, host_port: &str) -> Attempt<Greeted> {
         let peer = format!("{node} at {host_port}");
         let remotes = host_port
             .to_socket_addrs()
             .map_err(|error| lost(&peer, &error))?;
         let attempt = async |remote| (remote, self.connect(node, remote).await);
-        let mut attempts = FuturesUnordered::from_iter(remotes.map(attempt));
+        let mut attempts = staggered(remotes.map(attempt), HEAD_START);
         let link = self.runtime.block_on(async {
             let mut fault = lost(&peer, &std::io::Error::other("its name has no address"));
             while let Some((remote, connected)) = attempts.next().await {
@@ -180,7 +183,7 @@ impl Dialler {
             Some(connecting.ok()?.await)
         };
         let remotes = host_port.to_socket_addrs().ok()?;
-        let mut handshakes = FuturesUnordered::from_iter(remotes.map(handshake));
+        let mut handshakes = staggered(remotes.map(handshake), HEAD_START);
         let error = self.runtime.block_on(async {
             loop {
                 match handshakes.next().await? {
@@ -197,6 +200,20 @@ impl Dialler {
             Fault::Transient(_) => None,
         }
     }
+}
+
+/// Begins each attempt `head_start` after the one before. A broker counts and logs every handshake that is abandoned.
+fn staggered<T>(
+    attempts: impl Iterator<Item = impl Future<Output = T>>,
+    head_start: Duration,
+) -> FuturesUnordered<impl Future<Output = T>> {
+    let delayed = (0..).zip(attempts).map(|(index, attempt)| async move {
+        if index > 0 {
+            sleep(head_start * index).await;
+        }
+        attempt.await
+    });
+    delayed.collect()
 }
 
 fn lost(peer: &str, error: &(dyn Error + 'static)) -> Fault {
@@ -472,5 +489,34 @@ impl Link {
                 .close_reason()
                 .unwrap_or(ConnectionError::TimedOut),
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_further_address_is_tried_only_while_the_first_is_silent() {
+        let begun = Cell::new(0);
+        let attempt = async |answers: bool| {
+            begun.set(begun.get() + 1);
+            sleep(Duration::from_millis(5)).await;
+            if !answers {
+                std::future::pending::<()>().await;
+            }
+        };
+        let all_answer = [true; 3].into_iter().map(&attempt);
+        staggered(all_answer, Duration::from_secs(3600))
+            .next()
+            .await;
+        assert_eq!(begun.get(), 1);
+        let last_answers = [false, false, true].into_iter().map(&attempt);
+        let answer = staggered(last_answers, Duration::from_millis(1))
+            .next()
+            .await;
+        assert_eq!(answer, Some(()));
     }
 }
