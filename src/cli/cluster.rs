@@ -332,6 +332,24 @@ fn quoted(text: &str) -> String {
     }
 }
 
+/// Writes the peer certificate that `backup` and `cluster verify` need into a file of settings. As variables, these
+/// would override the file of any broker that is started from the same shell.
+fn write_peer_config(cluster: &Cluster) -> std::io::Result<PathBuf> {
+    let node = cluster.node(0).node_id();
+    let home = cluster.dir().join(node);
+    let mut settings = toml::Table::from_iter([("node-id".to_owned(), node.into())]);
+    for (key, file) in [
+        ("internal-tls-cert", home.join("peer-cert.pem")),
+        ("internal-tls-key", home.join("peer-key.pem")),
+        ("internal-tls-ca", cluster.ca().to_owned()),
+    ] {
+        let file = std::path::absolute(file)?.display().to_string();
+        settings.insert(key.to_owned(), file.into());
+    }
+    let path = cluster.dir().join("peer.toml");
+    std::fs::write(&path, settings.to_string()).map(|()| path)
+}
+
 /// Writes the variables of the commands and of felixctl, for a shell to source. Returns the file's path.
 fn write_env(cluster: &Cluster, token: &str) -> std::io::Result<String> {
     let full = |path: &Path| std::path::absolute(path).map(|it| it.display().to_string());
@@ -347,6 +365,7 @@ fn write_env(cluster: &Cluster, token: &str) -> std::io::Result<String> {
         ("SERVER_NAME", "localhost".into()),
         ("AUTH_TENANT", TENANT.into()),
         ("AUTH_TOKEN", token.into()),
+        ("CONFIG", full(&write_peer_config(cluster)?)?),
         (
             "CATALOG",
             cluster

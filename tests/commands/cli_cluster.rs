@@ -97,6 +97,19 @@ fn until_gone(pids: &[u32]) {
 }
 
 #[test]
+fn the_env_file_is_enough_for_verify_and_backup() {
+    let dir = disk_dir();
+    let mut up = Up::start(dir.path(), "1");
+    let script = r#". ./env && "$0" cluster verify && "$0" backup create backup"#;
+    let mut shell = Command::new("sh");
+    let ran = shell.args(["-c", script, BINARY]).current_dir(dir.path());
+    let ran = ran.output().unwrap();
+    assert!(ran.status.success(), "{ran:?}");
+    up.signal(libc::SIGTERM);
+    assert_eq!(up.finish().0, Some(0));
+}
+
+#[test]
 fn up_reports_ready_brokers_and_stops_in_order() {
     let dir = disk_dir();
     let mut up = Up::start(dir.path(), "2");
