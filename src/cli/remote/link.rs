@@ -2,7 +2,6 @@
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::error::Error;
-use std::future::Future;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -19,14 +18,15 @@ use felix_uring_protocol::wire::internal::{
     Text,
 };
 use felix_uring_server::tls::PeerTls;
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use futures_util::stream::StreamExt;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::cluster::locked;
+use super::stagger::staggered;
 use super::workers::{Attempt, Fault};
 use super::{CommandError, Exit};
 
@@ -200,20 +200,6 @@ impl Dialler {
             Fault::Transient(_) => None,
         }
     }
-}
-
-/// Begins each attempt `head_start` after the one before. A broker counts and logs every handshake that is abandoned.
-fn staggered<T>(
-    attempts: impl Iterator<Item = impl Future<Output = T>>,
-    head_start: Duration,
-) -> FuturesUnordered<impl Future<Output = T>> {
-    let delayed = (0..).zip(attempts).map(|(index, attempt)| async move {
-        if index > 0 {
-            sleep(head_start * index).await;
-        }
-        attempt.await
-    });
-    delayed.collect()
 }
 
 fn lost(peer: &str, error: &(dyn Error + 'static)) -> Fault {
@@ -489,34 +475,5 @@ impl Link {
                 .close_reason()
                 .unwrap_or(ConnectionError::TimedOut),
         )
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::cell::Cell;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_further_address_is_tried_only_while_the_first_is_silent() {
-        let begun = Cell::new(0);
-        let attempt = async |answers: bool| {
-            begun.set(begun.get() + 1);
-            sleep(Duration::from_millis(5)).await;
-            if !answers {
-                std::future::pending::<()>().await;
-            }
-        };
-        let all_answer = [true; 3].into_iter().map(&attempt);
-        staggered(all_answer, Duration::from_secs(3600))
-            .next()
-            .await;
-        assert_eq!(begun.get(), 1);
-        let last_answers = [false, false, true].into_iter().map(&attempt);
-        let answer = staggered(last_answers, Duration::from_millis(1))
-            .next()
-            .await;
-        assert_eq!(answer, Some(()));
     }
 }
