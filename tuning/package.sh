@@ -94,6 +94,7 @@ Architecture: $(dpkg --print-architecture)
 Maintainer: ${DEB_MAINTAINER:-felix-uring developers <root@localhost>}
 Installed-Size: $(du -sk "$root/usr" | cut -f 1)
 Depends: ${libraries#shlibs:Depends=}, passwd
+Recommends: ca-certificates
 Section: net
 Priority: optional
 Description: thread-per-core io_uring message broker

@@ -3,7 +3,8 @@
 
     tests/guests/container.py TARBALL ROOT
 
-TARBALL comes from tuning/package.sh. ROOT is a tar file of a minimal Debian, which stands in for both base images.
+TARBALL comes from tuning/package.sh. ROOT is a tar file of a minimal Debian, which stands in for both base images;
+the package ca-certificates must be in its cache of apt.
 It needs root, and podman, runc, podman-compose and etcd on the PATH. Podman gets a storage of its own, and runs in
 namespaces that have no way out and end with this script.
 """
@@ -119,6 +120,49 @@ def test_other_base(page: Page) -> None:
     page.run("podman run --rm --entrypoint sh other -c 'etcd --version && felix-uring --version'")
 
 
+def commands_below(page: Page, parent: str) -> list[str]:
+    """The commands of the program that have no subcommands, by its help."""
+    section = re.search(r"^Commands:\n((?:.+\n)+)", page.run(f"podman exec idle {parent} --help"), re.MULTILINE)
+    names = re.findall(r"^  ([a-z-]+)", section[1], re.MULTILINE) if section else []
+    children = [f"{parent} {name}" for name in names if name != "help"]
+    return [command for child in children for command in commands_below(page, child)] or [parent]
+
+
+def test_every_command(page: Page) -> None:
+    """In the image `other`, which has an etcd for `cluster up`."""
+    script = ROOT / "tests/guests/every_command.sh"
+    printed = page.run(f"podman run --rm $confined -v '{script}:/script:ro' --entrypoint sh other /script")
+    commands = commands_below(page, "felix-uring")
+    missing = [name for name in commands if not re.search(rf"^{name}\b", printed, re.MULTILINE)]
+    assert not missing, f"add these to {script.name}: {missing}"
+
+
+def test_authorities(page: Page) -> None:
+    bundle = page.run("podman run --rm --entrypoint cat localhost/felix-uring /etc/ssl/certs/ca-certificates.crt")
+    assert bundle.count("BEGIN CERTIFICATE") > 50
+
+
+def test_health_check_with_admin_tls(page: Page) -> None:
+    Path("tls.sh").write_text(
+        "felix-uring certs --dir . --node a\n"
+        """printf '[[node]]\\nid = "a"\\nclient = "127.0.0.1:5000"\\ninternal = "127.0.0.1:5001"\\n' >catalog.toml\n"""
+        "echo 0123456789abcdef >token\n"
+        "exec felix-uring serve --node-id a --catalog catalog.toml --data-dir data --prewritten-segments 1 "
+        "--admin-cert a/client-cert.pem --admin-key a/client-key.pem\n"
+    )
+    variables = "-e FELIX_ADMIN_LISTEN=0.0.0.0:5002 -e FELIX_ADMIN_CA=ca.pem -e FELIX_ADMIN_TOKEN_FILE=token"
+    page.run(
+        f"podman run -d --name tls $confined {variables} -v $PWD/tls.sh:/tls.sh:ro "
+        "--entrypoint sh localhost/felix-uring -e /tls.sh"
+    )
+    wait_until_healthy(page, "tls")
+    page.run("podman exec tls felix-uring status localhost:5002; podman stop tls")
+
+
+def wait_until_healthy(page: Page, container: str) -> None:
+    page.run(f"for _ in $(seq 120); do podman healthcheck run {container} && exit; sleep 1; done; exit 1")
+
+
 def test_cluster(page: Page) -> None:
     assert page.run(page.blocks["Three brokers and a first publish"]).endswith("\nhello\n")
     page.run("podman run --rm --network host localhost/felix-uring status --ready 172.29.50.11:5002")
@@ -155,6 +199,9 @@ def test_host_network(page: Page) -> None:
     threads = page.run("podman exec felix-uring sh -c 'cat /proc/1/task/*/status'")
     placed = re.findall(r"^Name:\t(\S+).*?^Cpus_allowed_list:\t(\S+)", threads, re.DOTALL | re.MULTILINE)
     assert ("core0-1", "1") in placed and ("felix-uring", "0") in placed, placed
+    # The engine does not restart a container that it has killed itself.
+    page.run("kill -9 $(podman inspect --format '{{.State.Pid}}' felix-uring)")
+    wait_until_healthy(page, "felix-uring")
     page.run("podman stop felix-uring")
     assert page.run("podman wait felix-uring") == "0\n"
 
@@ -171,6 +218,9 @@ def run_in_namespaces(tarball: Path, root: Path, work: Path) -> None:
         test_confinement,
         test_health_check_fails_without_a_broker,
         test_other_base,
+        test_every_command,
+        test_authorities,
+        test_health_check_with_admin_tls,
         test_cluster,
         test_host_network,
     ]
