@@ -12,6 +12,8 @@ tests:
       - {series: 'felix_cluster_problems{cause="no_majority"}', values: 0x10 1x9}
       - {series: 'felix_cluster_problems{cause="disk_full"}', values: 0x10 1x9}
       - {series: 'felix_group_lag_records', values: 0x10 200000x9}
+      - {series: 'felix_group_lost_records_total', values: 0x10 1x9}
+      - {series: 'felix_queue_backlog_percent', values: 60x10 80x9}
       - {series: 'felix_group_dead_letter_records', values: 0x10 1x9}
       - {series: 'felix_shards_without_quorum', values: 0x10 1x9}
       - {series: 'felix_shards_under_replicated', values: 0x10 1x9}
@@ -40,7 +42,7 @@ tests:
       - {expr: ALERTS, eval_time: 10m, exp_samples: []}
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 17m
-        exp_samples: [{labels: "{}", value: 29}]
+        exp_samples: [{labels: "{}", value: 31}]
   - name: a lag that grows fires, and one that shrinks does not
     interval: 1m
     input_series:

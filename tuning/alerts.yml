@@ -43,6 +43,17 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The lag of a consumer group keeps growing, so its consumers have stopped or are too few.
+      - alert: FelixGroupLostRecords
+        expr: increase(felix_group_lost_records_total[15m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Records were deleted before a consumer group had finished them; the broker's log names the group.
+      - alert: FelixQueueNearlyFull
+        expr: felix_queue_backlog_percent >= 70
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A queue is near its max-backlog-bytes, where publishes are refused; `felix-uring status --lag` names the groups.
       - alert: FelixGroupDeadLetters
         expr: felix_group_dead_letter_records > 0
         for: 1m
