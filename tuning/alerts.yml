@@ -45,7 +45,7 @@ groups:
           summary: The lag of a consumer group keeps growing, so its consumers have stopped or are too few.
       - alert: FelixGroupLostRecords
         expr: increase(felix_group_lost_records_total[15m]) > 0
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations:
           summary: Records were deleted before a consumer group had finished them; the broker's log names the group.
       - alert: FelixQueueNearlyFull

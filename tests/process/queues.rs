@@ -274,10 +274,15 @@ async fn records_that_retention_takes_from_a_group_are_counted_in_all_its_shards
         assert!(warning.contains("workers"), "{warning}");
     }
     // A poll moves the position past the loss, which must neither hide it nor count it again.
-    assert!(member.poll(1, 0).await.is_empty());
-    assert_eq!(describe(&brokers, "lost"), lost);
-    assert_eq!(brokers.metric(0, "felix_group_lost_records_total"), lost[0]);
     for node in 0..2 {
+        let mut member = GroupClient::connect(&brokers, node, "jobs").await;
+        member.shard = node as u32;
+        assert!(member.poll(1, 0).await.is_empty());
+        assert_eq!(describe(&brokers, "lost"), lost);
+        assert_eq!(
+            brokers.metric(node, "felix_group_lost_records_total"),
+            lost[node]
+        );
         brokers.stop(node);
         brokers.start_node(node);
     }

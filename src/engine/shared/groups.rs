@@ -85,12 +85,6 @@ impl GroupDirectory {
         reports.lists(stream, now).flatten().cloned().collect()
     }
 
-    pub(crate) fn has_name(&self, stream: u64, group: &str, now: Instant) -> bool {
-        let reports = lock(&self.0);
-        let mut lists = reports.lists(stream, now);
-        lists.any(|names| names.contains(group))
-    }
-
     /// The groups of this broker's shards, and the first shards of their streams.
     pub(crate) fn own_names(&self) -> (BTreeSet<Arc<ShardId>>, GroupNames) {
         let mut streams = BTreeSet::new();

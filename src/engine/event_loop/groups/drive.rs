@@ -203,7 +203,7 @@ fn deliver(group: &mut Group, now: MonoTime, batch: ReadBatch) {
     group.on_labelled(now, batch.first_offset, records, Label::of_each(&batch));
 }
 
-pub(super) fn write(log: CacheLog, key: Arc<str>, value: Option<Bytes>) -> Work {
+fn write(log: CacheLog, key: Arc<str>, value: Option<Bytes>) -> Work {
     let ttl_ms = None;
     let operation = value.map_or(Operation::Delete, |value| Operation::Put { value, ttl_ms });
     Work::GroupWrite(log, CacheRequest { key, operation })

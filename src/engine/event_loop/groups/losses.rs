@@ -1,36 +1,35 @@
 //! Counts and logs the records that retention or a trim deletes before a group has finished them.
 //!
 //! A group in memory keeps its own count. Of any other group, the loss is read from its stored position when the start
-//! of the log rises. A group that has never polled the shard gets a position then, so that `group describe` can show
-//! its loss later.
+//! of the log rises. The loss of a group that has never polled the shard is kept in memory until its first poll: were it
+//! stored, the group would outlive its deletion in the shards that it has used.
 
-use std::collections::BTreeSet;
-use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_protocol::catalog::NameMap;
-use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::machines::cache::CacheLog;
-use felix_uring_protocol::machines::group::entry::position_value;
+use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::machines::group::queue::QueueGroup;
 use storage_uring::LogRef;
 
-use super::stored::{load_logs, logs_of, may_store_new_group, stream_groups};
-use super::{drive, Caches, Context, GroupKey, Groups, Host, Leading, Running};
-use crate::event_loop::context::{key_of_stream, GroupWrite, Request, Waiter};
+use super::stored::{load_logs, logs_of, stream_groups};
+use super::{Caches, Context, Groups, Host, Leading, Running};
+use crate::event_loop::context::key_of_stream;
 use crate::throttle::Throttle;
 
 /// A core warns of a group once in this period, and of so many groups at most.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
 const MAX_WARNINGS: usize = 100;
-/// Positions that are being written for groups that are not in memory. Further groups get theirs with a later trim.
-const MAX_WRITES: usize = 1024;
+/// The most groups whose loss a shard remembers before their first poll. The metric counts that of the others too.
+const MAX_UNREAD_GROUPS: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Losses {
     /// The start of each led stream's log, up to which the losses are counted.
     counted_below: NameMap<LogRef, u64>,
+    /// By log, the losses of the groups that have never polled it.
+    of_unread: NameMap<LogRef, BTreeMap<Arc<str>, u64>>,
     /// The groups that were named in this period, with the keys of their streams.
     warned: BTreeSet<(u64, Arc<str>)>,
     period: Throttle,
@@ -40,6 +39,22 @@ impl Losses {
     pub(super) fn handle_catalog(&mut self, cx: &Context<impl Host>) {
         let is_led = |log| cx.shard_of(log).is_some_and(|shard| cx.is_leader(shard));
         self.counted_below.retain(|log, _| is_led(*log));
+        self.of_unread.retain(|log, _| is_led(*log));
+    }
+
+    /// What a group had lost of a log before it first polled that.
+    pub(super) fn of_unread(&self, log: LogRef, group: &str) -> u64 {
+        let lost = self
+            .of_unread
+            .get(&log)
+            .and_then(|groups| groups.get(group));
+        lost.copied().unwrap_or(0)
+    }
+
+    /// The same, for a group that keeps its own count from now on, or is deleted.
+    pub(super) fn take_unread(&mut self, log: LogRef, group: &str) -> u64 {
+        let groups = self.of_unread.get_mut(&log);
+        groups.and_then(|groups| groups.remove(group)).unwrap_or(0)
     }
 
     /// Counts what a group in memory has lost since the last call, if its log starts at `base`.
@@ -84,13 +99,10 @@ impl Groups {
     ) {
         let oldest = cx.oldest(log);
         let deleted = *self.losses.counted_below.entry(log).or_insert(oldest)..oldest;
-        if deleted.is_empty() {
-            return;
-        }
-        let Some(generation) = cx.open_generation(shard) else {
-            return;
-        };
-        if load_logs(cx, caches, shard) != Ok(true) {
+        if deleted.is_empty()
+            || cx.open_generation(shard).is_none()
+            || load_logs(cx, caches, shard) != Ok(true)
+        {
             return;
         }
         self.losses.counted_below.insert(log, oldest);
@@ -106,45 +118,21 @@ impl Groups {
                 self.losses.count(cx, shard, stored.name(), records);
             }
         }
-        let may_store = may_store_new_group(cx, caches, shard);
+        let earlier = self.losses.of_unread.remove(&log).unwrap_or_default();
+        let mut unread = BTreeMap::new();
+        let records = deleted.end - deleted.start;
         for name in stream_groups(cx, shard) {
-            if self.is_unread(&logs, shard, &name) {
-                self.losses
-                    .count(cx, shard, &name, deleted.end - deleted.start);
-                if may_store {
-                    self.store_overtaken(cx, (Arc::clone(shard), name), generation, &deleted);
-                }
+            if !self.is_unread(&logs, shard, &name) {
+                continue;
+            }
+            self.losses.count(cx, shard, &name, records);
+            if unread.len() < MAX_UNREAD_GROUPS {
+                let before = earlier.get(&name).copied().unwrap_or(0);
+                unread.insert(name, before + records);
             }
         }
-    }
-
-    /// Gives a group that has never polled the shard a position at the first of the `deleted` records.
-    fn store_overtaken(
-        &mut self,
-        cx: &mut Context<impl Host>,
-        key: GroupKey,
-        generation: Generation,
-        deleted: &Range<u64>,
-    ) {
-        // A request that is no poll may have loaded a machine, which would not see the position.
-        if self
-            .get_mut(&key)
-            .is_some_and(|running| running.machine.is_still())
-        {
-            self.end(cx, &key);
+        if !unread.is_empty() {
+            self.losses.of_unread.insert(log, unread);
         }
-        let is_busy = self.get_mut(&key).is_some() || self.ending.contains_key(&key);
-        if is_busy || self.ending.len() >= MAX_WRITES {
-            return;
-        }
-        self.ending.insert(key.clone(), 1);
-        let value = position_value(deleted.start, generation);
-        let work = drive::write(CacheLog::Cursors, Arc::clone(&key.1), Some(value));
-        let request = Request::new(Arc::clone(&key.0), generation, work);
-        cx.request(
-            cx.index,
-            request,
-            Waiter::GroupWrite(key, GroupWrite::Cursor),
-        );
     }
 }

@@ -73,6 +73,7 @@ pub(crate) struct Groups {
     are_all_in_use: bool,
     /// Groups that were deleted lately, with the time until which other shards may still name them.
     deleted: NameMap<Arc<ShardId>, BTreeMap<Arc<str>, Instant>>,
+    deleted_count: usize,
     keeping: keep::Keeping,
     losses: losses::Losses,
     pub ages: ages::Ages,
@@ -226,7 +227,17 @@ impl Groups {
             is_unstored = group.lacks_stored_position();
         });
         if is_unstored {
+            self.inherit_loss(&key, log);
             self.store_first_position(cx, caches, &key);
+        }
+    }
+
+    /// Gives a group the count of the records that it had lost before its first poll.
+    fn inherit_loss(&mut self, key: &GroupKey, log: LogRef) {
+        let records = self.losses.take_unread(log, &key.1);
+        if let Some(running) = self.get_mut(key) {
+            running.machine.add_lost(records);
+            running.counted_lost += records;
         }
     }
 
@@ -250,6 +261,7 @@ impl Groups {
         log: LogRef,
     ) {
         self.note_deletion(cx, key);
+        self.losses.take_unread(log, group);
         if let Some(running) = self
             .shards
             .get_mut(shard)

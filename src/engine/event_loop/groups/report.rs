@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::group::queue::QueueGroup;
 use felix_uring_protocol::machines::group::stored::StoredGroup;
 use felix_uring_protocol::wire::client::later::CountedGroup;
 use storage_uring::LogRef;
@@ -72,8 +73,8 @@ impl Groups {
         }
     }
 
-    /// The first groups of a shard whose names sort after `after`. A group that the stream keeps its records for is
-    /// among them before its first poll.
+    /// The first groups of a shard whose names sort after `after`. A group that has never polled the shard is among
+    /// them if the stream keeps its records for it, or if it has lost some.
     pub(crate) fn list(
         &self,
         cx: &mut Leading<impl Host>,
@@ -88,10 +89,14 @@ impl Groups {
             return Err(Failure::NotReady);
         }
         let logs = logs_of(cx, caches, shard, log);
-        let kept = cx.queue_settings(shard).keep_for.iter();
-        let unread = kept.filter(|name| self.is_unread(&logs, shard, name));
+        let kept = &cx.queue_settings(shard).keep_for;
+        let known = stream_groups(cx, shard);
+        let unread = known.iter().map(|name| &**name).filter(|name| {
+            let is_listed = kept.contains(*name) || self.losses.of_unread(log, name) > 0;
+            is_listed && self.is_unread(&logs, shard, name)
+        });
         let names = self.groups_in(&logs, shard).map(|group| group.name());
-        let names = names.chain(unread.map(String::as_str));
+        let names = names.chain(unread);
         let mut page = Vec::from_iter(names.filter(|name| *name > after));
         let next = (page.len() > PAGE_GROUPS)
             .then(|| page.select_nth_unstable(PAGE_GROUPS - 1).1.to_string());
@@ -101,7 +106,11 @@ impl Groups {
             let group = logs.group(name);
             let mut listed = CountedGroup::new(name, group.lag(), group.dead_letters());
             listed.redriven = group.redriven();
-            listed.lost = group.lost();
+            // A group in memory may not have stored its count yet.
+            let running = self.shards.get(shard).and_then(|groups| groups.get(name));
+            let in_memory = running.map(|running| running.machine.lost_below(logs.readable.start));
+            listed.lost =
+                in_memory.unwrap_or_else(|| group.lost()) + self.losses.of_unread(log, name);
             listed
         };
         Ok(Response::Groups(

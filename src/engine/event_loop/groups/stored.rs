@@ -1,6 +1,6 @@
 //! Finds the groups of a shard without loading their machines: those in its logs, and those that have yet to poll it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +16,8 @@ use crate::event_loop::context::{key_of_stream, log_name};
 
 /// How long other shards may go on naming a group that was deleted in all of them.
 const DELETION_SPREADS_IN: Duration = Duration::from_secs(40);
+/// The most deletions that a core remembers for that time. Further groups may show a lag until it has passed.
+const MAX_DELETED: usize = 32_768;
 
 /// The main log of a stream's shard that this broker leads, open or not.
 pub(super) fn led_stream(cx: &Context<impl Host>, shard: &ShardId) -> Option<LogRef> {
@@ -111,13 +113,15 @@ impl Groups {
 
     /// Keeps the other shards, which still have the group, from bringing it back as one that has yet to poll this one.
     pub(super) fn note_deletion(&mut self, cx: &Context<impl Host>, (shard, group): &GroupKey) {
-        let is_named = cx
-            .state
-            .groups
-            .has_name(key_of_stream(shard), group, cx.now);
-        if is_named && !cx.queue_settings(shard).keep_for.contains(&**group) {
+        let has_other_shards = cx
+            .routes
+            .stream_of(shard)
+            .is_some_and(|stream| stream.shards.len() > 1);
+        let is_kept = cx.queue_settings(shard).keep_for.contains(&**group);
+        if has_other_shards && !is_kept && self.deleted_count < MAX_DELETED {
             let groups = self.deleted.entry(Arc::clone(shard)).or_default();
             groups.insert(Arc::clone(group), cx.now + DELETION_SPREADS_IN);
+            self.deleted_count += 1;
         }
     }
 
@@ -126,6 +130,7 @@ impl Groups {
             groups.retain(|_, until| cx.now < *until);
             !groups.is_empty()
         });
+        self.deleted_count = self.deleted.values().map(BTreeMap::len).sum();
     }
 }
 

@@ -31,6 +31,9 @@ pub trait QueueGroup {
     /// Adds the count of lost records in `value`, the stored position from which the group was just made.
     fn restore_lost(&mut self, value: &[u8]);
 
+    /// Adds records that the group has lost before its first poll.
+    fn add_lost(&mut self, records: u64);
+
     /// How many records were deleted before the group had finished them, if the log starts at `base`.
     fn lost_below(&self, base: u64) -> u64;
 }
@@ -85,6 +88,10 @@ impl QueueGroup for Group {
         if let Some(write) = &mut self.cursor.writing {
             write.lost += stored;
         }
+    }
+
+    fn add_lost(&mut self, records: u64) {
+        self.lost += records;
     }
 
     fn lost_below(&self, base: u64) -> u64 {
