@@ -17,8 +17,8 @@ use serde_json::{json, Value};
 
 use super::client_trust::{TrustArgs, FITS_NONE, RENEWAL_PATIENCE};
 use super::exit::{output_error, CommandError, Exit};
+use page::{caught_up_text, lag_text, ready_text, status_text};
 pub(super) use page::{fill, table};
-use page::{lag_text, ready_text, status_text};
 
 const RETRY_PERIOD: Duration = Duration::from_millis(200);
 /// What `--lag` allows the cores beyond `--timeout-ms`: they answer once a second.
@@ -37,6 +37,8 @@ pub(super) fn await_fresh_reports(timeout: Duration) {
     felix-uring status 127.0.0.1:5002\n\n  \
     # Wait in a script until nothing is wrong\n  \
     felix-uring status 127.0.0.1:5002 --wait --timeout 2m\n\n  \
+    # Wait for a restarted broker before the next one is stopped\n  \
+    felix-uring status 127.0.0.1:5002 --caught-up --wait\n\n  \
     # Bytes appended by each broker of a cluster\n  \
     felix-uring status 127.0.0.1:5002 10.0.0.2:5002 --json | jq .storage.appended_bytes")]
 pub(super) struct StatusArgs {
@@ -46,11 +48,14 @@ pub(super) struct StatusArgs {
     /// Only ask whether the broker takes work: status 0 when every one does, 1 when one does not
     #[arg(long)]
     ready: bool,
+    /// Only ask whether the broker is ready and has caught up, since its start, with the leaders that it can reach
+    #[arg(long, conflicts_with_all = ["ready", "check", "lag", "allow_lag_after"])]
+    caught_up: bool,
     /// Exit with 1 if anything needs attention, such as a failed, leaderless or under-replicated shard, or a
     /// certificate that clients refuse. Only a shard's leader sees its followers lag, so name every broker
     #[arg(long, conflicts_with = "ready")]
     check: bool,
-    /// Ask again until --check, or --ready if given, passes
+    /// Ask again until --check, or --ready or --caught-up if given, passes
     #[arg(long)]
     wait: bool,
     /// How long --wait waits
@@ -78,7 +83,7 @@ pub(super) struct StatusArgs {
 enum Answer {
     /// Its `/status`, whose `problems` grow when it is compared with the other brokers.
     Status(Value),
-    /// The line for `--ready` or `--lag`, and whether the broker has passed.
+    /// The line for `--ready`, `--caught-up` or `--lag`, and whether the broker has passed.
     Line(String, bool),
 }
 
@@ -139,10 +144,12 @@ pub(super) fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, Comman
         .iter()
         .map(|text| resolve(&client, text, timeout))
         .collect::<Result<Vec<_>, _>>()?;
-    let (started, is_judged) = (Instant::now(), args.ready || args.check || args.wait);
-    let trust = (is_judged && !args.ready).then(|| args.trust.load());
+    let started = Instant::now();
+    let is_probe = args.ready || args.caught_up;
+    let is_judged = is_probe || args.check || args.wait;
+    let trust = (is_judged && !is_probe).then(|| args.trust.load());
     let trust = trust.transpose()?;
-    if args.wait && !args.ready {
+    if args.wait && !is_probe {
         await_fresh_reports(args.timeout);
     }
     let answers = loop {
@@ -253,6 +260,9 @@ fn one(args: &StatusArgs, port: &Port, allows_lag: bool) -> Result<Answer, Comma
         };
         return Ok(Answer::Line(line, ready));
     }
+    if args.caught_up {
+        return ask_caught_up(port, args.json);
+    }
     if args.lag {
         let lag = fetch_lag(port)?;
         return Ok(Answer::Line(
@@ -279,6 +289,23 @@ fn one(args: &StatusArgs, port: &Port, allows_lag: bool) -> Result<Answer, Comma
         json!(problems(&value))
     };
     Ok(Answer::Status(value))
+}
+
+fn ask_caught_up(port: &Port, as_json: bool) -> Result<Answer, CommandError> {
+    let addr = port.addr;
+    let answer = port.get("/caught-up")?;
+    let value: Value = serde_json::from_str(&answer.body).map_err(|_| {
+        unreachable(HttpError::NotHttp {
+            addr,
+            why: "/caught-up is not JSON: is this an older release? Use --check for those",
+        })
+    })?;
+    let line = if as_json {
+        value.to_string()
+    } else {
+        caught_up_text(addr, &value)
+    };
+    Ok(Answer::Line(line, value["caught_up"] == true))
 }
 
 /// The status that the broker would have if the followers that only lag had caught up.
@@ -330,6 +357,7 @@ mod tests {
             ready,
             json,
             timeout_ms: 3000,
+            caught_up: false,
             check: false,
             wait: false,
             timeout: Duration::ZERO,

@@ -247,10 +247,14 @@ impl Request {
     }
 
     pub async fn refuse(&self, code: ErrorCode) {
+        self.refuse_saying(code, "scripted").await;
+    }
+
+    pub async fn refuse_saying(&self, code: ErrorCode, detail: &str) {
         let answer = Message::ForwardPublishError(Refusal {
             correlation: self.correlation(),
             code,
-            detail: Text::shortened("scripted"),
+            detail: Text::shortened(detail),
         });
         self.write(bytes_of(&answer)).await;
     }

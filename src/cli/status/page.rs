@@ -11,12 +11,24 @@ use serde_json::Value;
 /// Followers named on the page; `--lag` has all.
 const MAX_FOLLOWERS: usize = 10;
 
+fn joined(list: &Value) -> String {
+    let lines = Vec::from_iter(items(list).iter().filter_map(Value::as_str));
+    one_line(&lines.join("; ")).into_owned()
+}
+
+pub(super) fn caught_up_text(addr: SocketAddr, value: &Value) -> String {
+    let skipped = joined(&value["skipped"]);
+    if value["caught_up"] != true {
+        format!("{addr}: not caught up: {}", joined(&value["reasons"]))
+    } else if skipped.is_empty() {
+        format!("{addr}: caught up")
+    } else {
+        format!("{addr}: caught up, but {skipped}")
+    }
+}
+
 pub(super) fn ready_text(addr: SocketAddr, ready: bool, value: &Value) -> String {
-    let list = |key: &str| -> String {
-        let lines = items(&value[key]).iter();
-        let lines: Vec<&str> = lines.filter_map(Value::as_str).collect();
-        one_line(&lines.join("; ")).into_owned()
-    };
+    let list = |key: &str| joined(&value[key]);
     match (ready, list("log_failures")) {
         (false, _) => format!("{addr}: not ready: {}", list("reasons")),
         (true, failures) if failures.is_empty() => format!("{addr}: ready"),
@@ -87,7 +99,7 @@ pub(super) fn status_text(status: &Value) -> String {
     let rss = mebibytes(&process["max_rss_bytes"]);
     line("process", format!("{cpu:.1} s CPU  {rss} resident at most"));
     let form = format!(
-        "<stream_records> records in streams  {} free  <storage_failed_logs> logs halted",
+        "<stream_records> offsets in streams  {} free  <storage_failed_logs> logs halted",
         mebibytes(&storage["free_bytes"])
     );
     line("storage", fill(&status["metrics"], &form));

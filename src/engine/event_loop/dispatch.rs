@@ -53,6 +53,7 @@ impl<H: Host> EventLoop<H> {
     fn handle_fetched(&mut self, fetcher: Fetcher, result: FetchResult) {
         match fetcher {
             Fetcher::Repair(job) => self.handle_repair(job, Input::Fetched(result)),
+            Fetcher::CatchUp(token) => self.handle_offsets(token, result),
             Fetcher::HandOver(token) => {
                 let is_over = match result {
                     Ok(unloaded) => unloaded.base >= unloaded.next,

@@ -1,5 +1,6 @@
 //! What a core tells the control threads about itself, about once a second.
 
+mod caught_up;
 mod tally;
 
 use std::sync::Arc;
@@ -28,6 +29,7 @@ pub(super) struct Reporting {
     tally: Option<Tally>,
     /// The version of the routes whose shards were last counted.
     counted_routes: Option<u64>,
+    catch_up: caught_up::CatchUp,
 }
 
 impl<H: Host> EventLoop<H> {
@@ -47,6 +49,8 @@ impl<H: Host> EventLoop<H> {
         self.add_to_tally(&slice.shards, &mut tally);
         if slice.is_last {
             self.publish(tally);
+            self.review_catch_up();
+            self.dispatch();
         } else {
             self.reporting.tally = Some(tally);
         }

@@ -22,6 +22,8 @@ pub(super) struct Ending {
     /// What the other cores were last told.
     is_awaiting_peers: bool,
     has_finished: bool,
+    /// A sender is likely to be between two bursts of writes.
+    awaits_burst: bool,
     /// In this turn the core owes nothing, and its connections are silent.
     may_close: bool,
 }
@@ -47,6 +49,7 @@ impl<H: Host> EventLoop<H> {
         self.groups.drain(cx);
         self.forwards
             .refuse_unsent(cx, &mut self.links, &mut self.leader);
+        self.review_bursts();
     }
 
     /// Call it at the end of each turn of a stop, before the flush.
@@ -56,6 +59,7 @@ impl<H: Host> EventLoop<H> {
             self.ending.review_at = self.cx.mono + REVIEW_PERIOD;
             self.end_hopeless_waits();
             self.probe_clients();
+            self.review_bursts();
         }
         if !self.cx.is_draining {
             return;
@@ -63,8 +67,10 @@ impl<H: Host> EventLoop<H> {
         let is_replicated = self.leader.unreplicated().next().is_none();
         let waiting = self.leader.uncommitted() + self.leader.held_requests() + self.forwards.len();
         let is_awaiting_peers = waiting > 0 || !is_replicated;
-        self.ending.may_close =
-            is_replicated && self.is_idle() && self.cx.stop.on_idle(self.cx.mono);
+        self.ending.may_close = is_replicated
+            && !self.ending.awaits_burst
+            && self.is_idle()
+            && self.cx.stop.on_idle(self.cx.mono);
         let cores = &self.cx.state.stopping_cores;
         if is_awaiting_peers != self.ending.is_awaiting_peers {
             self.ending.is_awaiting_peers = is_awaiting_peers;
@@ -74,6 +80,12 @@ impl<H: Host> EventLoop<H> {
             self.ending.has_finished = true;
             cores.note_finished();
         }
+    }
+
+    fn review_bursts(&mut self) {
+        let cx = &self.cx;
+        let mut senders = self.clients.next_writes().chain(self.peers.next_writes());
+        self.ending.awaits_burst = senders.any(|next| next.is_awaited(&cx.stop, cx.mono));
     }
 
     /// A client that has not answered its ping may have requests to send, and so counts as if it had sent one.

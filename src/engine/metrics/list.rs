@@ -280,8 +280,10 @@ metrics! {
         gauge shards_without_quorum "shards_without_quorum" "Shards led here without a working majority.";
         gauge requests_waiting "requests_waiting" "Requests that wait for their shard to open, load, get a lease or take writes again, or for their turn on a busy core.";
         gauge_max retention_waiting "retention_waiting" "1 while retention deletes nothing, because too few brokers have confirmed this one's limits and clock.";
+        gauge cores_refusing_clients "cores_refusing_clients" "Cores that have refused a client at max-connections, until they have had room for 5 s.";
+        counter subscriptions_reclaimed "subscriptions_reclaimed_total" "Quiet subscriptions that were ended as by a move, because their client may have closed them. They also count as ended by `shard_moved`.";
         gauge shard_failures "shard_failures" "Entries of `failures` in /status.";
-        gauge stream_records "stream_records" "Records that streams hold here.";
+        gauge stream_records "stream_records" "Offsets that streams span here, including those of records that readers skip.";
         gauge_per_core storage_headroom_bytes "storage_headroom_bytes" "Free bytes on the core's disk beyond reserve-bytes and one segment.";
         gauge_per_core group_lag_records "group_lag_records" "The largest lag of a consumer group led here, updated every 5 s; /lag names the groups.";
         gauge_per_core group_dead_letter_records "group_dead_letter_records" "Dead letters of the consumer groups led here, updated every 5 s; `felix-uring group list` names the groups.";

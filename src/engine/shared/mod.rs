@@ -25,5 +25,8 @@ pub use snapshot::{
     HaltedSnapshot, HeldSnapshot, MemberSnapshot, PathSnapshot, PeerSnapshot, ReplicationSnapshot,
     ShardFailure, ShardSnapshot, StorageSnapshot,
 };
+pub use state::catch_up::CatchUpVerdict;
+pub(crate) use state::catch_up::{Obstacle, PeerBacklog};
+pub(crate) use state::pools::CountedPool;
 pub use state::{DiskLayout, NodeInfo, Readiness, SharedState, LIVE_SILENCE};
 pub use writers::WriterCount;

@@ -3,6 +3,8 @@
 //! Small mutexes, taken by control threads and by a core about once a second; a poisoned one is
 //! read anyway, because the data behind it is only ever replaced whole.
 
+pub(super) mod catch_up;
+pub(super) mod pools;
 mod status;
 
 use std::collections::{BTreeMap, HashMap};
@@ -77,6 +79,8 @@ pub struct SharedState {
     holds: Mutex<BTreeMap<String, String>>,
     draining: AtomicBool,
     pub(crate) stopping_cores: super::stop::StoppingCores,
+    pub(crate) catch_up: catch_up::SharedCatchUp,
+    pub(crate) client_pools: pools::ClientPools,
     catalog_wanted: AtomicBool,
     lookup_wanted: AtomicBool,
     certificate_expiry: Mutex<Vec<(&'static str, i64)>>,
@@ -137,6 +141,8 @@ impl SharedState {
             holds: Mutex::new(holds),
             draining: AtomicBool::new(false),
             stopping_cores: Default::default(),
+            catch_up: Default::default(),
+            client_pools: Default::default(),
             catalog_wanted: AtomicBool::new(false),
             lookup_wanted: AtomicBool::new(false),
             certificate_expiry: Mutex::default(),

@@ -13,6 +13,8 @@ use crate::wire::client::{ErrorCode, Refusal, RetryClass};
 const OVERLOAD_WAIT_MS: u64 = 50;
 /// The retry delay for an unknown stream or cache, which only a catalog change can create.
 const ABSENT_WAIT_MS: u64 = 500;
+const NOT_FOUND: &str = "no such stream or cache; it has to be created first, with \
+    `felix-uring cluster create` or in the catalog file";
 
 /// Why a local append did not happen, or is not known to have happened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -49,8 +51,9 @@ pub fn of_append_failure(failure: AppendFailure) -> Refusal {
 /// The error for a request that cannot be routed to its shard.
 pub fn of_route_refusal(refusal: RouteRefusal) -> Refusal {
     match refusal {
-        RouteRefusal::NotFound => Refusal::new(ErrorCode::NotFound, "no such stream or cache")
-            .with_retry_after_ms(ABSENT_WAIT_MS),
+        RouteRefusal::NotFound => {
+            Refusal::new(ErrorCode::NotFound, NOT_FOUND).with_retry_after_ms(ABSENT_WAIT_MS)
+        }
         RouteRefusal::Forbidden => Refusal::new(ErrorCode::Forbidden, "not allowed"),
         RouteRefusal::Shedding => overloaded("the shard's queue is full"),
         RouteRefusal::NotAssigned => unavailable("no broker is assigned", "not_assigned"),

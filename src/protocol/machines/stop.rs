@@ -2,7 +2,8 @@
 //!
 //! A request that is in transit when its connection closes has an unknown outcome. So a draining core goes on refusing
 //! requests, which sends their senders elsewhere, and ends only once none has come for a few round trips. A client
-//! that is paused or far behind is silent too, so the silence counts only from when each has answered a ping.
+//! that is paused or far behind is silent too, so the silence counts only from when each has answered a ping. One
+//! that writes in bursts is silent between them, so the core first waits for its [`NextWrite`].
 
 use std::time::Duration;
 
@@ -14,6 +15,8 @@ const QUIET: Duration = Duration::from_millis(50);
 const QUIET_ROUND_TRIPS: u32 = 3;
 /// The longest that senders who ignore the refusals delay a stop.
 const MAX_WAIT: Duration = Duration::from_secs(1);
+/// The longest pause between two bursts of writes that a stop waits for.
+const BURST_PAUSE: Duration = Duration::from_millis(1500);
 /// Pings and acknowledgements take less than this between two calls of [`Probe::is_settled`].
 const IDLE_BYTES: u64 = 1024;
 
@@ -106,6 +109,33 @@ impl Stop {
     }
 }
 
+/// Whether a client or a forwarding broker is likely to write again, because it has written lately and does not know of
+/// the stop.
+#[derive(Debug, Default)]
+pub struct NextWrite {
+    last_at: Option<MonoTime>,
+}
+
+impl NextWrite {
+    #[inline]
+    pub fn on_write(&mut self, now: MonoTime) {
+        self.last_at = Some(now);
+    }
+
+    /// A write has been refused because of the stop, so its sender goes elsewhere.
+    pub fn on_refused(&mut self) {
+        self.last_at = None;
+    }
+
+    /// Whether `stop` has to wait for it. The second half of a stop's time is left to the waits that follow.
+    pub fn is_awaited(&self, stop: &Stop, now: MonoTime) -> bool {
+        let has_time = stop
+            .begun
+            .is_some_and(|(at, patience)| now < at + patience / 2);
+        has_time && self.last_at.is_some_and(|at| now < at + BURST_PAUSE)
+    }
+}
+
 /// Finds out whether a client has taken its answers and still runs.
 #[derive(Debug, Default)]
 pub struct Probe {
@@ -167,6 +197,18 @@ mod tests {
         stop.on_request(at(3349));
         assert!(!stop.on_idle(at(3698)));
         assert!(stop.on_idle(at(3699)));
+    }
+
+    #[test]
+    fn a_recent_writer_is_awaited_until_it_is_refused_or_has_paused_for_long() {
+        let stop = draining(PATIENCE, Some(1));
+        let mut next = NextWrite::default();
+        assert!(!next.is_awaited(&stop, at(0)));
+        next.on_write(at(0));
+        assert!(next.is_awaited(&stop, at(1499)) && !next.is_awaited(&stop, at(1500)));
+        assert!(!next.is_awaited(&draining(Duration::from_secs(1), Some(1)), at(500)));
+        next.on_refused();
+        assert!(!next.is_awaited(&stop, at(1)));
     }
 
     #[test]

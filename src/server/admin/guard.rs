@@ -44,7 +44,7 @@ impl Guard {
         authorization: Option<&HeaderValue>,
     ) -> Option<Response<String>> {
         if self.tls.is_some() && !caller.has_tls {
-            let why = "only /live and /ready are served without TLS; use https, or give commands --admin-ca";
+            let why = "only /live, /ready and /caught-up are served without TLS; use https, or give commands --admin-ca";
             return Some(self.refuse(caller, StatusCode::FORBIDDEN, why, why));
         }
         let known = match read_tokens(self.token_file.as_ref()?) {

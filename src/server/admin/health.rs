@@ -90,6 +90,10 @@ pub fn own_problems(status: &Value) -> Vec<String> {
             gauge("replicated_shards_led").saturating_sub(gauge("replicated_shards_open")),
             "shards not open",
         ),
+        (
+            gauge("cores_refusing_clients"),
+            "cores that refuse clients at max-connections (raise it, or close connections)",
+        ),
         (gauge("data_dir_lost"), "lost data directories"),
         (gauge("cores_unpinned"), "cores that have lost their CPU"),
         (

@@ -1,4 +1,4 @@
-//! Control-thread HTTP: `/live`, `/ready`, `/status`, `/lag`, `/catalog`, `/replication/halted` and `/metrics`.
+//! Control-thread HTTP: `/live`, `/ready`, `/caught-up`, `/status`, `/lag`, `/catalog`, `/replication/halted` and `/metrics`.
 //!
 //! The admin listener runs on threads of its own and never touches a data core: cores publish a
 //! [`CoreSnapshot`] about once a second into [`SharedState`], control threads publish the

@@ -1,7 +1,7 @@
 //! What each path of the admin port answers.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use felix_uring_protocol::backup::CatalogDigests;
 use felix_uring_protocol::catalog::etcd::health::CAUSES;
@@ -12,9 +12,10 @@ use hyper::header::{HeaderValue, ALLOW, CACHE_CONTROL, CONTENT_TYPE};
 use hyper::{Response, StatusCode};
 use serde_json::json;
 
-use super::{health, ProcessUsage, Readiness, SharedState};
+use super::{health, CatchUpVerdict, ProcessUsage, Readiness, SharedState};
 
 const CORES_ASKED: &str = "the cores have been asked; ask again in a second\n";
+const VERDICT_POLL: Duration = Duration::from_millis(50);
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Health checks are cheap, and must never wait behind a report.
@@ -52,7 +53,7 @@ pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
         "/metrics" => response(StatusCode::OK, PROMETHEUS_TEXT, metrics_text(state)),
         _ => text(
             StatusCode::NOT_FOUND,
-            "not found; there is /live, /ready, /status, /lag, /shards, /sizes, /usage, \
+            "not found; there is /live, /ready, /caught-up, /status, /lag, /shards, /sizes, /usage, \
              /digests, /catalog, /replication/halted and /metrics\n",
         ),
     }
@@ -140,6 +141,24 @@ fn ready(state: &SharedState) -> Response<String> {
         Readiness::NotReady(reasons) => not_ready(json!(reasons)),
         Readiness::Draining => not_ready(json!(["draining"])),
     }
+}
+
+/// A probe takes 202 for a pass, so the first requests are held until the cores have compared their logs.
+pub(super) async fn caught_up(state: &SharedState) -> Response<String> {
+    let mut verdict = CatchUpVerdict::of(state, Instant::now());
+    while verdict.is_early && !verdict.reasons.is_empty() {
+        tokio::time::sleep(VERDICT_POLL).await;
+        verdict = CatchUpVerdict::of(state, Instant::now());
+    }
+    let has_passed = verdict.reasons.is_empty();
+    let status = if has_passed {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
+    let body =
+        json!({ "caught_up": has_passed, "reasons": verdict.reasons, "skipped": verdict.skipped });
+    json(status, &body)
 }
 
 fn metrics_text(state: &SharedState) -> String {

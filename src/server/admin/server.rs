@@ -215,6 +215,9 @@ impl Service {
             .log_lines_dropped
             .set_total(crate::logging::dropped_lines());
         let path = request.uri().path().to_owned();
+        if path == "/caught-up" {
+            return Ok(routes::caught_up(&self.state).await);
+        }
         if routes::is_health_check(&path) {
             return Ok(routes::answer(&path, &self.state));
         }

@@ -71,6 +71,8 @@ impl Hindrances {
         if let Some(waited) = cpu.waited() {
             health.core_cpu_wait_us.set_total(waited.as_micros() as u64);
         }
+        let is_refusing = pump.is_refusing_clients(now);
+        health.cores_refusing_clients.set(is_refusing.into());
         let network = pump.sample_network();
         health.link_sent_packets.add(network.sent_packets);
         health.link_lost_packets.add(network.lost_packets);

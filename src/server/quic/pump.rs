@@ -26,6 +26,9 @@ use super::{CloseReason, EndpointId, PumpEvent, StrayDatagram};
 /// A full send buffer is tried again after this long; UDP buffers empty in microseconds.
 const SEND_RETRY: Duration = Duration::from_micros(500);
 
+/// Clients that come and go make room for moments, which does not end the refusals.
+const REFUSAL_MEMORY: Duration = Duration::from_secs(5);
+
 /// What a pump did so far, all endpoints together.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct PumpCounters {
@@ -86,6 +89,8 @@ pub(super) struct Endpoint {
     max_connections: usize,
     pub(super) handshakes: Handshakes,
     pub(super) open: usize,
+    /// When it last refused a connection at `max_connections`, or was still found full after that.
+    pub(super) refusing_at: Option<Instant>,
     /// Maps quinn-proto's connection handle to the connection's index in `Pump::conns`.
     pub(super) by_handle: Vec<u32>,
     pub(super) retry_at: Option<Instant>,
@@ -193,6 +198,7 @@ impl Pump {
             max_connections: spec.max_connections,
             handshakes: Handshakes::new(spec.max_handshakes, spec.max_connections),
             open: 0,
+            refusing_at: None,
             by_handle: Vec::new(),
             retry_at: None,
             waiting: Vec::new(),
@@ -258,6 +264,22 @@ impl Pump {
             .get(endpoint.index())
             .map(|e| e.outbox.counters)
             .unwrap_or_default()
+    }
+
+    /// Whether a client was refused at `max_connections`, and there has not been room for long since. Call it at least
+    /// once a second.
+    pub(crate) fn is_refusing_clients(&mut self, now: Instant) -> bool {
+        let Some(clients) = self.client_endpoint else {
+            return false;
+        };
+        let endpoint = &mut self.endpoints[clients.index()];
+        if endpoint.is_full() {
+            endpoint.refusing_at = endpoint.refusing_at.and(Some(now));
+        }
+        endpoint
+            .refusing_at
+            .take_if(|at| now >= *at + REFUSAL_MEMORY);
+        endpoint.refusing_at.is_some()
     }
 
     /// Connections alive or closing.

@@ -170,9 +170,11 @@ impl Pump {
     fn admit(&mut self, endpoint: EndpointId, incoming: quinn_proto::Incoming, now: Instant) {
         let remote = incoming.remote_address();
         let ep = &mut self.endpoints[endpoint.index()];
-        let admission = match ep.is_full() {
-            true => Admission::Refuse,
-            false => ep.handshakes.admit(validated_ip(&incoming)),
+        let admission = if ep.is_full() {
+            ep.refusing_at = Some(now);
+            Admission::Refuse
+        } else {
+            ep.handshakes.admit(validated_ip(&incoming))
         };
         match admission {
             Admission::Accept => self.accept(endpoint, incoming, now),

@@ -102,8 +102,9 @@ fn brokers_that_stop_together_commit_what_they_have_accepted(world: &mut World) 
     publishers
         .into_iter()
         .for_each(|client| traffic.pause(client));
+    // Each waits 1.5 s for the next burst of the paused publishers.
     for node in [2, 1, 0] {
-        traffic.end_within(node, 1_000);
+        traffic.end_within(node, 2_000);
     }
     let tally = traffic.tally(&publishers);
     assert!(tally.served > 0 && tally.unknown == 0, "I93: {tally:?}");
@@ -112,6 +113,8 @@ fn brokers_that_stop_together_commit_what_they_have_accepted(world: &mut World) 
 /// The write of the group's claims would wait for the whole `quorum-timeout-ms`.
 fn a_stop_waits_for_no_majority_that_has_gone(world: &mut World) {
     assert_eq!(world.publish(0, 1), 1);
+    // Otherwise the stop would also wait for the publisher's next burst.
+    Traffic::new(world).run(1_500);
     assert_eq!(world.poll(1), 1);
     world.end_process(1);
     world.end_process(2);

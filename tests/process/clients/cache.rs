@@ -92,7 +92,7 @@ async fn refusals_say_what_happened_and_cost_nothing_else() {
     owner.put(&long, b"long").await;
     assert_eq!(owner.get(&long).await.as_deref(), Some(&b"long"[..]));
     let mut other = CacheClient::connect(&brokers, 1).await;
-    let too_long = refused("limit_exceeded", RetryClass::Fatal);
+    let too_long = refused("not_leader", RetryClass::Redirect);
     assert_eq!(
         other.put_for(&long, b"v", None).await,
         Err(too_long.clone())

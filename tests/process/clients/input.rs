@@ -132,6 +132,10 @@ async fn an_invalid_publish_is_refused_under_its_request_id() {
     stream.send(&oversize).await;
     let ack = stream.answers.ack().await;
     assert_eq!(ack.request_id, 77);
+    assert!(
+        format!("{ack:?}").contains("the limit is 16777216 bytes"),
+        "{ack:?}"
+    );
     assert_eq!(refusal(ack.outcome).0, "limit_exceeded");
 
     // A record one byte over the size limit of 11 MiB is refused.
@@ -151,10 +155,12 @@ async fn an_invalid_publish_is_refused_under_its_request_id() {
     assert!(read[0].1 == largest, "the record has changed");
 
     // Publishes to an unknown stream, and with a token for another stream, are refused.
-    assert_eq!(
-        refusal(stream.publish("nowhere", b"x").await).0,
-        "not_found"
+    let outcome = stream.publish("nowhere", b"x").await;
+    assert!(
+        format!("{outcome:?}").contains("cluster create"),
+        "{outcome:?}"
     );
+    assert_eq!(refusal(outcome).0, "not_found");
     token = brokers.token_of(|claims| {
         claims.perms = vec![format!("stream.publish:stream:{TENANT}/{NAMESPACE}/other")];
     });

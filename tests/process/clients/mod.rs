@@ -8,5 +8,6 @@ mod input;
 mod keys;
 mod protocol;
 mod quotas;
+mod reclaim;
 mod subscriptions;
 mod trim;

@@ -7,6 +7,7 @@ use felix_uring::cluster::free_ports;
 
 use super::harness::{prepare, refused_start, sleep_s, start};
 use super::load::Load;
+use crate::replication::caught_up::wait_caught_up;
 use crate::support::command::{felix, run};
 use crate::support::{eventually, PATIENCE};
 
@@ -31,6 +32,23 @@ fn a_deleted_log_is_no_longer_in_sync() {
     sleep_s(8);
     assert_eq!(brokers.shard("s0").leader, before.leader);
     brokers.start_all();
+    load.verify(&mut brokers);
+}
+
+#[test]
+fn a_former_leader_on_an_empty_directory_is_caught_up_only_once_it_is_refilled() {
+    let Some(mut brokers) = start(3, |_| {}) else {
+        return;
+    };
+    let load = Load::start(&brokers);
+    let node = brokers.shard("s0").leader;
+    eventually("records", || brokers.durable_offset(node, "s0") > 0);
+    let stored = brokers.durable_offset(node, "s0");
+    brokers.stop(node);
+    std::fs::remove_dir_all(brokers.cluster.node(node).data_dir()).unwrap();
+    brokers.start_node(node);
+    assert!(!wait_caught_up(&brokers, node).contains("but"));
+    assert!(brokers.durable_offset(node, "s0") >= stored);
     load.verify(&mut brokers);
 }
 

@@ -141,6 +141,26 @@ async fn every_code_of_the_owner_reaches_the_client_as_what_it_means() {
         );
     }
 
+    // Owners of all releases give these details with the code for an unknown outcome.
+    for (detail, said) in [
+        (
+            "no majority of the replicas held it in time",
+            "quorum_timeout",
+        ),
+        (
+            "the leader of the shard changed meanwhile",
+            "leadership_lost",
+        ),
+    ] {
+        stream.start_publish(SECOND, &[said]).await;
+        let request = owner.next().await;
+        request
+            .refuse_saying(ErrorCode::StorageFailed, detail)
+            .await;
+        let ack = stream.answers.ack().await;
+        assert_eq!(class_of(&ack), Some((said.to_string(), lost)));
+    }
+
     // If the owner does not support forwards that carry a token (kind 22), the ingress retries once without the token
     // (kind 1).
     stream.start_publish(SECOND, &[b"old"]).await;

@@ -1,6 +1,6 @@
 //! A graceful shutdown loses no acknowledged record, and a forced one logs how many requests it left unanswered.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -153,11 +153,9 @@ async fn a_stop_under_load_loses_nothing() {
         for (offset, payload) in &acked[stream] {
             assert_eq!(records.get(offset), Some(payload), "{stream} at {offset}");
         }
+        let stored = HashSet::<_>::from_iter(records.values());
         for payload in &refused {
-            assert!(
-                !records.values().any(|r| r == payload),
-                "a refused record was written"
-            );
+            assert!(!stored.contains(payload), "a refused record was written");
         }
     }
 }
@@ -203,6 +201,24 @@ async fn check_publishes_in_transit(earlier_delay: Duration) {
         }
     }
     brokers.wait_log(0, "stopped in order");
+}
+
+/// Node 0 stops between two bursts, which reach it directly or by way of node 1.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stop_waits_for_the_next_burst() {
+    let mut brokers = Brokers::prepare_with(2, |spec| spec.extra_args.push(NO_DEADLINE.into()));
+    brokers.start_node(1);
+    for entry in [1, 0] {
+        brokers.start_node(0);
+        let client = Client::connect(&brokers, entry).await;
+        let mut stream = client.stream(&brokers.token()).await;
+        stream.publish_until_taken(FIRST).await;
+        let sent_at = Instant::now();
+        stream.must_publish(FIRST, b"the last of a burst").await;
+        assert!(brokers.stop(0).is_clean());
+        // A slow host only makes the stop longer.
+        assert!(sent_at.elapsed() >= Duration::from_millis(1500), "{entry}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

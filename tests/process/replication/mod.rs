@@ -1,5 +1,6 @@
 //! Tests of replication between broker processes, with the catalog in a file.
 
+pub mod caught_up;
 mod companions;
 mod cores;
 pub mod damaged_replica;

@@ -104,7 +104,7 @@ async fn groups_without_consumers_and_slow_subscribers_are_named() {
     member.seek(StartAt::Offset(3), false).await.unwrap();
     brokers.kill_and_restart(0);
     let page = status(&brokers, 0, HEALTHY, 0);
-    assert!(page.contains(" 40 records in streams"), "{page}");
+    assert!(page.contains(" 40 offsets in streams"), "{page}");
 
     let client = Client::connect(&brokers, 0).await;
     let token = brokers

@@ -184,7 +184,7 @@ impl<H: Host> Stream<'_, H> {
         let tenant = self.cx.tenant(&identity.grant.tenant);
         forwards.begin_read(self.cx, links, leader, &mut self.state.last_forwarded);
         self.count_submitted(&batches.open);
-        self.cx.count_writer(&mut self.conn.last_write);
+        self.note_write();
         batches.newest.fill(0);
         for batch in batches.open.drain(..) {
             if let Some(first) = batch.producer {

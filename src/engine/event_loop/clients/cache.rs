@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use felix_uring_protocol::auth::Action;
 use felix_uring_protocol::catalog::{RouteTable, ShardRoute};
-use felix_uring_protocol::limits::{MAX_CACHE_KEY_BYTES, MAX_RECORD_BYTES};
+use felix_uring_protocol::limits::{MAX_CACHE_KEY_BYTES, MAX_RECORD_BYTES, MAX_STR_BYTES};
 use felix_uring_protocol::machines::cache::{CacheReply, CacheRequest, Operation};
 use felix_uring_protocol::machines::client_code::invalid;
 use felix_uring_protocol::machines::client_session::Requested;
@@ -22,7 +22,7 @@ use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
 
 use super::answers::{Ending, Parked};
 use super::auth::Identity;
-use super::requests::{forwarded, found, shard_at};
+use super::requests::{forwarded, found, owner_of, shard_at};
 use super::stream::Stream;
 use super::{Clients, Router};
 use crate::event_loop::context::{ClientCache, Context, Failure, Room, Waiter, Work};
@@ -57,7 +57,7 @@ impl<H: Host> Stream<'_, H> {
         check_sizes(request.key.len(), bytes)?;
         let (key, shards) = (request.key.as_bytes(), route.shards.len() as u32);
         let shard = shard_at(route, shard_for_key(Some(key), shards, Routing::Modulo))?;
-        let owner = self.remote_owner(router, shard)?;
+        let owner = self.cache_owner(router, shard, &request)?;
         if !shard.is_local && self.is_stopping() {
             let cache = &route.shards[0].shard_id;
             self.conn.cache_routes.on_misrouted(cache)?;
@@ -86,6 +86,30 @@ impl<H: Host> Stream<'_, H> {
         });
         self.send_cache(router, (shard, owner), request, taken);
         Ok(())
+    }
+
+    /// The broker to forward to. A long key cannot travel between brokers, so only the leader serves it.
+    fn cache_owner(
+        &self,
+        router: &Router<'_>,
+        shard: &ShardRoute,
+        request: &CacheRequest,
+    ) -> Result<Option<Target>, Refusal> {
+        let owner = self.remote_owner(router, shard)?;
+        if request.key.len() <= MAX_STR_BYTES {
+            return Ok(owner);
+        }
+        if shard.is_local {
+            return Ok(None);
+        }
+        // An error with this code makes the published clients look the leader up again. The answer `not_leader` is
+        // unexpected on a cache's stream, and would make them drop the connection.
+        let leader = owner_of(&self.cx.routes, shard);
+        let (node, addr) = (leader.node_id, leader.addr.unwrap_or_default());
+        let why = format!(
+            "a key of more than {MAX_STR_BYTES} bytes is not forwarded; send the request to {node} at {addr}, which leads its shard"
+        );
+        Err(Refusal::new(ErrorCode::NotLeader, why))
     }
 
     fn send_cache(
@@ -119,7 +143,9 @@ impl<H: Host> Stream<'_, H> {
             again.and_then(|(shard, request)| Some((routes.shard(shard)?, request.clone())));
         let routed = found
             .ok_or_else(|| Failure::Moved.to_client(false))
-            .and_then(|(shard, request)| Ok(((shard, self.remote_owner(router, shard)?), request)));
+            .and_then(|(shard, request)| {
+                Ok(((shard, self.cache_owner(router, shard, &request)?), request))
+            });
         match routed {
             Ok((to, request)) => self.send_cache(router, to, request, taken),
             Err(refusal) => return Some((Parked::Cache(taken), refusal)),

@@ -20,6 +20,7 @@ mod publish;
 mod quota;
 mod requests;
 mod reservations;
+mod room;
 mod stream;
 mod subscribe;
 mod subscriptions;
@@ -33,10 +34,11 @@ use std::time::Duration;
 
 use felix_uring_protocol::catalog::{NameMap, NameSet};
 use felix_uring_protocol::machines::client_session::{
-    CacheRoutes, ConnectionClose, ConnectionSession, WatchResumes,
+    CacheRoutes, ClientHabits, ConnectionClose, ConnectionSession, WatchResumes,
 };
 use felix_uring_protocol::machines::quota::Direction;
 use felix_uring_protocol::machines::scheduler::Activity;
+use felix_uring_protocol::machines::stop::NextWrite;
 use felix_uring_protocol::wire::client::messages::GroupRecords;
 
 use super::context::{Admission, Context, LastWrite, Timer, Waiter};
@@ -45,6 +47,7 @@ use super::host::{Host, Network};
 use super::links::Links;
 use super::replication::Leader;
 use crate::metrics::{CloseReason as ClosedBy, ConnectionRole};
+use crate::shared::CountedPool;
 use crate::transport::{ConnId, StreamId, StreamMap};
 use auth::Identity;
 use stream::{Stream, StreamState};
@@ -96,6 +99,9 @@ struct Connection {
     waiting: answers::Waiting,
     usage: usage::ConnectionUsage,
     last_write: LastWrite,
+    next_write: NextWrite,
+    habits: ClientHabits,
+    pool: Option<CountedPool>,
     last_subscription_id: u64,
     cache_routes: CacheRoutes,
     watch_resumes: WatchResumes,
@@ -146,6 +152,9 @@ impl Clients {
             waiting: Default::default(),
             usage: Default::default(),
             last_write: LastWrite::default(),
+            next_write: NextWrite::default(),
+            habits: ClientHabits::default(),
+            pool: None,
             last_subscription_id: 0,
             cache_routes: CacheRoutes::default(),
             watch_resumes: WatchResumes::default(),
@@ -162,8 +171,11 @@ impl Clients {
         stream: StreamId,
         bi: bool,
     ) {
-        if let Some((_, streams)) = self.conns.get_mut(&conn) {
+        if let Some((client, streams)) = self.conns.get_mut(&conn) {
             streams.insert(stream, Box::new(StreamState::new(cx, bi)));
+            if client.habits.on_stream_opened(bi, streams.len()) {
+                client.pool = Some(cx.state.client_pools.add(client.remote));
+            }
         }
     }
 
@@ -208,6 +220,7 @@ impl Clients {
         self.respond(cx, id, 0, |stream| {
             stream.state.has_timer = false;
             stream.retry_authentication();
+            stream.retry_opening();
             stream.state.session.on_time(stream.cx.mono);
         });
     }
@@ -275,6 +288,10 @@ impl Clients {
 
     pub(super) fn conn_ids(&self) -> impl Iterator<Item = ConnId> + '_ {
         self.conns.keys().copied()
+    }
+
+    pub(super) fn next_writes(&self) -> impl Iterator<Item = &NextWrite> {
+        self.conns.values().map(|(client, _)| &client.next_write)
     }
 
     pub(super) fn subscriptions(&self) -> &Subscriptions {
@@ -345,6 +362,9 @@ impl Clients {
             stream.count_unserved(0);
             if let Some(poll) = streams.remove(&id.1).and_then(|it| it.poll) {
                 cancel_poll(cx, poll);
+            }
+            if streams.is_empty() && conn.pool.take().is_some() {
+                self.shared.subscriptions.reclaim_all(cx, id.0);
             }
         } else if let (false, Some(at)) = (state.has_timer, state.session.next_deadline()) {
             state.has_timer = true;

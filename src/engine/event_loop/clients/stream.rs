@@ -6,8 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::machines::client_session::{
-    classify_error, classify_inbound, classify_oversize, classify_publish, DeclaredWidths,
-    Incoming, Reply, Requested, StreamAction, StreamDirection, StreamSession, Verdict,
+    classify_error, classify_inbound, classify_oversize_beyond, classify_publish,
+    session_with_frame_limit, DeclaredWidths, Incoming, RefusedFrame, Reply, Requested,
+    StreamAction, StreamDirection, StreamSession, Verdict,
 };
 use felix_uring_protocol::machines::quota::Direction;
 use felix_uring_protocol::machines::scheduler::Activity;
@@ -23,6 +24,7 @@ use super::auth::{AwaitingKey, Identity};
 use super::batch::OpenBatches;
 use super::publish::{is_acked, Publish};
 use super::quota::{stores_more, StreamQuota};
+use super::room::RoomWait;
 use super::usage::StreamUsage;
 use super::{Connection, Router, Shared};
 use crate::event_loop::context::Context;
@@ -47,6 +49,7 @@ pub(super) struct StreamState {
     /// The request id of a group poll that may be waiting.
     pub poll: Option<u64>,
     pub awaiting_key: Option<Box<AwaitingKey>>,
+    pub room_wait: Option<Box<RoomWait>>,
     pub has_timer: bool,
     pub usage: StreamUsage,
     pub quota: StreamQuota,
@@ -66,7 +69,11 @@ impl StreamState {
             true => StreamDirection::Bidirectional,
             false => StreamDirection::FromClient,
         };
-        let mut session = StreamSession::new(direction, cx.settings.stream_limits);
+        let mut session = session_with_frame_limit(
+            direction,
+            cx.settings.stream_limits,
+            cx.settings.max_client_frame_bytes,
+        );
         if cx.is_draining {
             session.begin_drain();
         }
@@ -76,6 +83,7 @@ impl StreamState {
             widths: None,
             poll: None,
             awaiting_key: None,
+            room_wait: None,
             has_timer: false,
             usage: StreamUsage::default(),
             quota: StreamQuota::default(),
@@ -216,7 +224,7 @@ impl<H: Host> Stream<'_, H> {
                 self.publish(router, batches, &who, owed, is_acked, Ok(publish.into()))
             }
             (Verdict::Dropped, _) => {}
-            (Verdict::Refused(what, code), _) => count_refused_frame(&self.cx.metrics, what, code),
+            (Verdict::Refused(what, code), _) => self.note_refused(what, code),
             _ => self.end_for_fault("a publish was judged as something else"),
         }
         Some(())
@@ -235,7 +243,11 @@ impl<H: Host> Stream<'_, H> {
                 self.cx.metrics.client_frames_in.inc();
                 Inbound::decode(frame).map_err(|it| (frame_fault(&it), classify_error(&it)))
             }
-            ReadEvent::Oversize(it) => Err((FrameFault::ClientTooLarge, classify_oversize(&it))),
+            ReadEvent::Oversize(oversize) => {
+                let limit = self.cx.settings.max_client_frame_bytes;
+                let incoming = classify_oversize_beyond(&oversize, limit);
+                Err((FrameFault::ClientTooLarge, incoming))
+            }
             ReadEvent::Fatal(reason) => {
                 let why = reason.to_string();
                 Err((fatal_fault(&reason), Incoming::Unreadable { why }))
@@ -276,7 +288,7 @@ impl<H: Host> Stream<'_, H> {
         let verdict = self.state.session.on_frame(self.cx.mono, incoming);
         match (verdict, message, self.state.identity.clone()) {
             (Verdict::Dropped, ..) => {}
-            (Verdict::Refused(what, code), ..) => count_refused_frame(&self.cx.metrics, what, code),
+            (Verdict::Refused(what, code), ..) => self.note_refused(what, code),
             (Verdict::Authenticate, Some(Inbound::Base(ToBroker::Request(it))), _) => {
                 self.authenticate(&it)
             }
@@ -296,7 +308,7 @@ impl<H: Host> Stream<'_, H> {
                 self.submit_batches(router, batches);
                 let is_write = stores_more(&it);
                 if is_write {
-                    self.cx.count_writer(&mut self.conn.last_write);
+                    self.note_write();
                 }
                 let room = self.check_room(|| is_write);
                 if let Err(refusal) = room.and_then(|()| self.serve(router, &who, class, it)) {
@@ -313,6 +325,19 @@ impl<H: Host> Stream<'_, H> {
                 self.declare(&who, it)
             }
             _ => self.end_for_fault("a frame was judged as one of another kind"),
+        }
+    }
+
+    #[inline]
+    pub(super) fn note_write(&mut self) {
+        self.cx.count_writer(&mut self.conn.last_write);
+        self.conn.next_write.on_write(self.cx.mono);
+    }
+
+    fn note_refused(&mut self, what: RefusedFrame, code: ErrorCode) {
+        count_refused_frame(&self.cx.metrics, what, code);
+        if what == RefusedFrame::Publish && code == ErrorCode::Draining {
+            self.conn.next_write.on_refused();
         }
     }
 

@@ -5,25 +5,38 @@ use std::sync::Arc;
 use felix_uring_protocol::auth::{Action, Resource};
 use felix_uring_protocol::catalog::{RouteTable, ShardRoute};
 use felix_uring_protocol::ids::Offset;
-use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::machines::client_code::invalid;
 use felix_uring_protocol::machines::client_session::{cursor_error, subscribed, Requested};
 use felix_uring_protocol::machines::subscription::{Opened, Readable, StartPosition, Subscription};
 use felix_uring_protocol::wire::client::messages::{EventStreamHello, StartAt, Subscribe};
 use felix_uring_protocol::wire::client::{
-    encode_message, Answer, ErrorCode, Flags, Refusal, RetryClass,
+    encode_message, Answer, ErrorCode, Features, Flags, Refusal, RetryClass,
 };
 
 use super::auth::Identity;
 use super::events::Share;
 use super::requests::{found, shard_at};
+use super::room::Opening;
 use super::stream::{send, Stream};
 use super::subscriptions::{Subscriber, Watch};
+use super::watch::watch_work;
 use super::Clients;
 use crate::event_loop::context::{
     ClientSubscribe, Context, Failure, Read, ReadRequest, Waiter, Work,
 };
 use crate::event_loop::host::{Host, Network};
+
+/// Why a subscription or a watch has not started.
+pub(super) enum NotStarted {
+    Refused(Refusal),
+    NoEventStream,
+}
+
+impl From<Refusal> for NotStarted {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
+}
 
 impl Clients {
     pub(crate) fn handle_bounds(
@@ -32,8 +45,9 @@ impl Clients {
         request: ClientSubscribe,
         bounds: Result<Read, Failure>,
     ) {
-        self.end_starting(cx, &request, |stream| {
-            stream.open_subscription(&request, bounds)
+        let filter = None;
+        self.end_starting(cx, Opening { request, filter }, |stream, request| {
+            stream.open_subscription(request, bounds)
         });
     }
 
@@ -41,14 +55,19 @@ impl Clients {
     pub(super) fn end_starting<H: Host>(
         &mut self,
         cx: &mut Context<H>,
-        request: &ClientSubscribe,
-        open: impl FnOnce(&mut Stream<'_, H>) -> Result<(), Refusal>,
+        opening: Opening,
+        open: impl FnOnce(&mut Stream<'_, H>, &ClientSubscribe) -> Result<(), NotStarted>,
     ) {
-        self.shared.subscriptions.end_starting(request);
+        self.shared.subscriptions.end_starting(&opening.request);
         cx.metrics.subscriptions.sub(1);
-        self.respond(cx, request.origin, 0, |stream| {
-            if let Err(refusal) = open(stream) {
-                stream.refuse(request.class, refusal);
+        self.respond(cx, opening.request.origin, 0, |stream| {
+            let class = opening.request.class;
+            let result = open(stream, &opening.request).or_else(|cause| match cause {
+                NotStarted::Refused(refusal) => Err(refusal),
+                NotStarted::NoEventStream => stream.await_event_stream(opening),
+            });
+            if let Err(refusal) = result {
+                stream.refuse(class, refusal);
             }
         });
     }
@@ -72,55 +91,70 @@ impl<H: Host> Stream<'_, H> {
         identity.authorize(Action::StreamSubscribe, resource)?;
         let route = found(routes.stream(&m.tenant_id, &m.namespace, &m.stream))?;
         let shard = shard_at(route, m.shard.unwrap_or(0))?;
-        let (start, read) = match m.start {
-            None | Some(StartAt::Latest) => (StartPosition::Latest, ReadRequest::Latest),
-            Some(StartAt::Earliest) => (StartPosition::Earliest, ReadRequest::Bounds),
-            Some(StartAt::Offset(at)) => (StartPosition::At(Offset(at)), ReadRequest::Bounds),
+        let start = match m.start {
+            None | Some(StartAt::Latest) => StartPosition::Latest,
+            Some(StartAt::Earliest) => StartPosition::Earliest,
+            Some(StartAt::Offset(at)) => StartPosition::At(Offset(at)),
         };
-        if let Some(waiter) = self.begin_subscription(class, shard, (start, 1), m.queue_capacity)? {
-            let waiter = ClientSubscribe { end, ..waiter };
-            self.submit(shard, Work::Read(read), Waiter::Subscribe(waiter));
-        }
-        Ok(())
+        let request = ClientSubscribe {
+            end,
+            capacity: m.queue_capacity,
+            ..self.plain_subscription(class, shard, start)
+        };
+        let filter = None;
+        self.begin_subscription(Opening { request, filter })
     }
 
-    /// Counts a subscription or a watch that starts. `None` if it was redirected instead.
-    pub(super) fn begin_subscription(
+    pub(super) fn plain_subscription(
         &mut self,
         class: Requested,
         shard: &ShardRoute,
-        (start, weight): (StartPosition, usize),
-        capacity: Option<u32>,
-    ) -> Result<Option<ClientSubscribe>, Refusal> {
-        if self.redirect(class, shard) {
-            return Ok(None);
-        }
-        let tenant = self.cx.tenant(&shard.shard_id.tenant);
-        if !self.shared.subscriptions.try_start(self.cx, tenant, weight) {
-            return Err(Refusal::new(
-                ErrorCode::LimitExceeded,
-                Limit::Subscriptions.text(),
-            ));
-        }
-        self.cx.metrics.subscriptions.add(1);
-        Ok(Some(ClientSubscribe {
+        start: StartPosition,
+    ) -> ClientSubscribe {
+        ClientSubscribe {
             origin: self.id,
             class,
             core: shard.core.0,
             shard: Arc::clone(&shard.shard_id),
             start,
             end: None,
-            capacity,
-            tenant,
-            weight,
-        }))
+            capacity: None,
+            tenant: self.cx.tenant(&shard.shard_id.tenant),
+            weight: 1,
+        }
+    }
+
+    /// Asks the shard's core where a subscription or a watch starts, unless it is redirected or has to wait for room.
+    pub(super) fn begin_subscription(&mut self, mut opening: Opening) -> Result<(), Refusal> {
+        // The catalog may have changed while the request has waited.
+        let routes = Arc::clone(&self.cx.routes);
+        let shard = routes.shard(&opening.request.shard);
+        let shard = shard.ok_or_else(|| Failure::Moved.to_client(false))?;
+        opening.request.core = shard.core.0;
+        if self.redirect(opening.request.class, shard) {
+            return Ok(());
+        }
+        let Some(Opening { request, filter }) = self.find_room(opening)? else {
+            return Ok(());
+        };
+        let work = match (&filter, request.start) {
+            (Some(filter), start) => watch_work(filter, start),
+            (None, StartPosition::Latest) => Work::Read(ReadRequest::Latest),
+            (None, _) => Work::Read(ReadRequest::Bounds),
+        };
+        let waiter = match filter {
+            Some(filter) => Waiter::Watch(Box::new((request, filter))),
+            None => Waiter::Subscribe(request),
+        };
+        self.submit(shard, work, waiter);
+        Ok(())
     }
 
     fn open_subscription(
         &mut self,
         request: &ClientSubscribe,
         bounds: Result<Read, Failure>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), NotStarted> {
         let (log, note) = match bounds {
             Ok(Read::Bounds {
                 base,
@@ -135,10 +169,12 @@ impl<H: Host> Stream<'_, H> {
                 },
                 note,
             ),
-            Err(why @ (Failure::Moved | Failure::NotReady)) => return Err(why.to_client(false)),
+            Err(why @ (Failure::Moved | Failure::NotReady)) => {
+                return Err(why.to_client(false).into())
+            }
             Ok(_) | Err(_) => {
                 let refusal = Refusal::new(ErrorCode::Storage, "the log cannot be read");
-                return Err(refusal.with_class(RetryClass::Retry));
+                return Err(refusal.with_class(RetryClass::Retry).into());
             }
         };
         if note.is_some() {
@@ -161,7 +197,7 @@ impl<H: Host> Stream<'_, H> {
         (start, log): (StartPosition, Readable),
         watch: Option<Watch>,
         started: impl FnOnce(u64, Opened) -> Answer,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), NotStarted> {
         let limits = self.cx.limits.subscriptions;
         let limits = request
             .capacity
@@ -169,16 +205,17 @@ impl<H: Host> Stream<'_, H> {
         let opened = Subscription::open(start, log, limits);
         let (cursor, opened) = match opened.map_err(cursor_error) {
             Ok(opened) => opened,
-            Err(None) => return Err(Failure::NotReady.to_client(false)),
+            Err(None) => return Err(Failure::NotReady.to_client(false).into()),
             Err(Some(answer)) => {
                 self.answer(answer);
                 return Ok(());
             }
         };
         let Ok(events) = self.cx.pump.open_uni(self.id.0).map(|it| (self.id.0, it)) else {
-            let why = "the client grants no more event streams";
-            return Err(Refusal::new(ErrorCode::LimitExceeded, why));
+            return Err(NotStarted::NoEventStream);
         };
+        self.end_room_wait();
+        self.note_subscribed();
         self.conn.last_subscription_id += 1;
         let (id, offer) = (self.conn.last_subscription_id, *self.state.session.offer());
         // The hello goes first: a client that has read the answer waits for it without a limit.
@@ -191,6 +228,11 @@ impl<H: Host> Stream<'_, H> {
             it.queue_capacity = request.capacity.map(|_| limits.capacity() as u32);
         }
         self.answer(answer);
+        // A move leaves a range incomplete.
+        let is_reclaimable = watch.is_none()
+            && request.end.is_none()
+            && offer.features().contains(Features::SHARD_MOVED)
+            && self.conn.habits.resumes_subscriptions();
         let subscriber = Subscriber {
             id,
             events,
@@ -205,6 +247,8 @@ impl<H: Host> Stream<'_, H> {
             serial: 0,
             connection: self.conn.serial,
             since: self.cx.mono,
+            active_at: self.cx.mono,
+            is_reclaimable,
             read: None,
             waits_for_room: false,
             share: Share::new(request.tenant, request.weight),

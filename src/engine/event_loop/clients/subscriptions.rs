@@ -3,6 +3,8 @@
 //! A slow subscriber costs a bounded buffer, holds up nobody and loses nothing. Three bounds are checked
 //! before each read: the bytes queued on its stream, on its connection, and for its tenant ([`EventMemory`]).
 
+mod reclaim;
+
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,7 +14,9 @@ use felix_uring_protocol::catalog::{NameMap, NameSet};
 use felix_uring_protocol::ids::{Generation, Offset, ShardId};
 use felix_uring_protocol::limits::SNAPSHOT_KEYS_PER_CORE;
 use felix_uring_protocol::machines::cache::watch::{Held, WatchFilter};
-use felix_uring_protocol::machines::client_session::{event_stream_end, watch_end, EventStreamEnd};
+use felix_uring_protocol::machines::client_session::{
+    event_stream_end, resume_allowance, watch_end, EventStreamEnd,
+};
 use felix_uring_protocol::machines::quota::Direction;
 use felix_uring_protocol::machines::scheduler::Activity;
 use felix_uring_protocol::machines::shares::{Pool, Queues, Tenant};
@@ -38,6 +42,7 @@ use crate::event_loop::internal_fault::internal_fault;
 use crate::metrics::SubscriberEnd;
 use crate::shared::lag::SubscriberCursor;
 use crate::transport::{ConnId, StreamId, StreamMap};
+pub(super) use reclaim::Among;
 
 /// Subscribers without room that are looked at again in one turn.
 const RECHECKS_PER_TURN: usize = 256;
@@ -61,6 +66,10 @@ pub(super) struct Subscriber {
     pub serial: u64,
     pub connection: u64,
     pub since: MonoTime,
+    /// When it started or was last sent an event.
+    pub active_at: MonoTime,
+    /// Its client would close it in silence, and resumes it after a move.
+    pub is_reclaimable: bool,
     /// The request id of the read in flight.
     pub read: Option<u64>,
     pub waits_for_room: bool,
@@ -132,6 +141,7 @@ pub(crate) struct Subscriptions {
     opened: u64,
     /// Of the snapshots that are still being sent.
     snapshot_keys: Pool,
+    reclaims: reclaim::Reclaims,
 }
 
 impl Subscriptions {
@@ -181,15 +191,17 @@ impl Subscriptions {
     pub(super) fn try_start(
         &mut self,
         cx: &Context<impl Host>,
-        tenant: Tenant,
-        weight: usize,
+        request: &ClientSubscribe,
+        may_resume: bool,
     ) -> bool {
-        let has_room = self
-            .counted
-            .has_room(tenant, cx.cap(cx.settings.max_subscriptions));
+        let mut limit = cx.settings.max_subscriptions;
+        if may_resume && self.reclaims.disturbed.contains(&request.origin.0) {
+            limit += resume_allowance(limit);
+        }
+        let has_room = self.counted.has_room(request.tenant, cx.cap(limit));
         if has_room {
             self.starting += 1;
-            self.counted.take(tenant, weight);
+            self.counted.take(request.tenant, request.weight);
         }
         has_room
     }
@@ -286,6 +298,8 @@ impl Subscriptions {
     }
 
     pub(super) fn handle_closed(&mut self, cx: &mut Context<impl Host>, conn: ConnId) {
+        self.reclaims.disturbed.remove(&conn);
+        self.reclaims.further.remove(&conn);
         for (_, token) in self.by_stream.remove(&conn).unwrap_or_default() {
             self.remove(cx, token, SubscriberEnd::ConnectionLost);
         }
@@ -354,8 +368,9 @@ impl Subscriptions {
     }
 
     /// Room can appear without an event, as when a connection closes.
-    pub(crate) fn housekeep(&mut self, cx: &Context<impl Host>) {
+    pub(crate) fn housekeep(&mut self, cx: &mut Context<impl Host>) {
         self.memory.housekeep(cx);
+        self.housekeep_reclaims(cx);
         self.may_have_room = true;
     }
 
@@ -570,6 +585,7 @@ impl Subscriber {
 
     fn deliver(&mut self, cx: &mut Context<impl Host>, chunk: &EventChunk, skipped_before: u64) {
         let ((conn, events), offer) = (self.events, self.offer);
+        self.active_at = cx.mono;
         cx.metrics.delivered_records.add(chunk.records());
         cx.metrics.delivered_bytes.add(chunk.payload_bytes() as u64);
         let reads = |flag| self.watch.is_none() && offer.may_send(flag);

@@ -19,11 +19,26 @@ use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
 use super::auth::Identity;
 use super::cache::check_sizes;
 use super::requests::{found, shard_at};
+use super::room::Opening;
 use super::stream::Stream;
+use super::subscribe::NotStarted;
 use super::subscriptions::Watch;
 use super::Clients;
-use crate::event_loop::context::{ClientSubscribe, Context, Failure, Waiter, Work};
+use crate::event_loop::context::{ClientSubscribe, Context, Failure, Work};
 use crate::event_loop::host::Host;
+
+/// Asks a cache where a watch starts.
+pub(super) fn watch_work(filter: &WatchFilter, start: StartPosition) -> Work {
+    let start = match start {
+        StartPosition::At(Offset(offset)) => WatchStart::At(offset),
+        StartPosition::Earliest => WatchStart::Retained,
+        StartPosition::Latest => WatchStart::Latest,
+    };
+    let key = Arc::clone(&filter.key);
+    let is_prefix = filter.is_prefix;
+    let operation = Operation::Watch { is_prefix, start };
+    Work::Cache(CacheRequest { key, operation }, 0)
+}
 
 impl<H: Host> Stream<'_, H> {
     pub(super) fn watch(
@@ -56,29 +71,21 @@ impl<H: Host> Stream<'_, H> {
             (Some(WatchTarget::Prefix(prefix)), shard) => (prefix, true, shard.unwrap_or(0)),
             (None, _) => return Err(invalid("a watch has either a key or a prefix")),
         };
-        let (start, position) = match (m.from_offset, m.retained) {
+        let start = match (m.from_offset, m.retained) {
             (Some(_), true) => return Err(invalid("a watch is either retained or from an offset")),
-            (Some(offset), false) => (WatchStart::At(offset), StartPosition::At(Offset(offset))),
-            (None, true) => (WatchStart::Retained, StartPosition::Earliest),
-            (None, false) => (WatchStart::Latest, StartPosition::Latest),
+            (Some(offset), false) => StartPosition::At(Offset(offset)),
+            (None, true) => StartPosition::Earliest,
+            (None, false) => StartPosition::Latest,
         };
         check_sizes(key.len(), 0)?;
-        let shard = shard_at(route, shard)?;
-        // A watch keeps its key in memory, so one with a long key counts as several.
-        let weight = 1 + key.len() / 1024;
-        if let Some(waiter) = self.begin_subscription(class, shard, (position, weight), None)? {
-            let (key, operation) = (Arc::<str>::from(key), Operation::Watch { is_prefix, start });
-            let filter = WatchFilter {
-                key: Arc::clone(&key),
-                is_prefix,
-            };
-            self.submit(
-                shard,
-                Work::Cache(CacheRequest { key, operation }, 0),
-                Waiter::Watch(Box::new((waiter, filter))),
-            );
-        }
-        Ok(())
+        let request = ClientSubscribe {
+            // A watch keeps its key in memory, so one with a long key counts as several.
+            weight: 1 + key.len() / 1024,
+            ..self.plain_subscription(class, shard_at(route, shard)?, start)
+        };
+        let key = Arc::from(key);
+        let filter = Some(WatchFilter { key, is_prefix });
+        self.begin_subscription(Opening { request, filter })
     }
 
     fn must_lag(&mut self, request: &ClientSubscribe, filter: &WatchFilter) -> bool {
@@ -98,13 +105,14 @@ impl<H: Host> Stream<'_, H> {
         request: &ClientSubscribe,
         filter: WatchFilter,
         reply: Result<CacheReply, Failure>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), NotStarted> {
         let CacheReply::Watch(mut opened) = reply.map_err(|failure| failure.to_client(false))?
         else {
-            return Err(Failure::NotReady.to_client(false));
+            return Err(Failure::NotReady.to_client(false).into());
         };
         let mut start = request.start;
-        if opened.snapshot.is_some() && self.must_lag(request, &filter) {
+        let lags = opened.snapshot.is_some() && self.must_lag(request, &filter);
+        if lags {
             // Its first read finds offset 0 trimmed.
             (start, opened.snapshot) = (StartPosition::At(Offset(0)), None);
         }
@@ -113,7 +121,7 @@ impl<H: Host> Stream<'_, H> {
         if values
             .is_some_and(|keys| !subscriptions.has_room_for_snapshot(self.cx, request.tenant, keys))
         {
-            return Err(Failure::Full(Limit::Snapshots).to_client(false));
+            return Err(Failure::Full(Limit::Snapshots).to_client(false).into());
         }
         let (end, is_retained) = (Offset(opened.end), request.start == StartPosition::Earliest);
         let log = Readable {
@@ -122,16 +130,22 @@ impl<H: Host> Stream<'_, H> {
             held_end: end,
         };
         let start = values.map_or(start, |_| StartPosition::Latest);
-        let watch = Watch::new(filter, opened.snapshot);
-        self.start_subscriber(request, (start, log), Some(watch), |subscription_id, _| {
-            CacheWatchStarted {
-                subscription_id,
-                resume_offset: end.0,
-                resnapshot: values.is_some() && !is_retained,
-                retained_count: values.filter(|_| is_retained).map(|count| count as u64),
-            }
-            .into()
-        })
+        let watch = Watch::new(filter.clone(), opened.snapshot);
+        let result =
+            self.start_subscriber(request, (start, log), Some(watch), |subscription_id, _| {
+                CacheWatchStarted {
+                    subscription_id,
+                    resume_offset: end.0,
+                    resnapshot: values.is_some() && !is_retained,
+                    retained_count: values.filter(|_| is_retained).map(|count| count as u64),
+                }
+                .into()
+            });
+        if lags && result.is_err() {
+            // The client has not been told, so its next attempt must lag too. A second call forgets the first.
+            self.must_lag(request, &filter);
+        }
+        result
     }
 }
 
@@ -142,8 +156,12 @@ impl Clients {
         (request, filter): (ClientSubscribe, WatchFilter),
         reply: Result<CacheReply, Failure>,
     ) {
-        self.end_starting(cx, &request, |stream| {
-            stream.open_watch(&request, filter, reply)
+        let opening = Opening {
+            request,
+            filter: Some(filter.clone()),
+        };
+        self.end_starting(cx, opening, |stream, request| {
+            stream.open_watch(request, filter, reply)
         });
     }
 }

@@ -54,6 +54,9 @@ pub(super) fn count_end(metrics: &CoreMetrics, body: &ForwardBody, end: &Forward
         ForwardFailure::QueueFull | ForwardFailure::Overdue => metrics.forwards_shed.add(requests),
         // It is counted among the requests that were refused as `draining`.
         ForwardFailure::Stopping => {}
+        ForwardFailure::Uncommitted(_) => metrics
+            .forwards_unknown
+            .add(metrics::UnknownCause::BadAnswer, requests),
         ForwardFailure::Indeterminate(cause) => metrics
             .forwards_unknown
             .add(unknown_label(*cause), requests),

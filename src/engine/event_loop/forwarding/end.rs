@@ -7,7 +7,7 @@ use felix_uring_protocol::machines::forward::ForwardOp;
 use felix_uring_protocol::machines::outcome::{
     IndeterminateCause, Outcome, PeerCode, PeerError, Refused, Target,
 };
-use felix_uring_protocol::wire::client::{ErrorCode, Refusal};
+use felix_uring_protocol::wire::client::{ErrorCode, Refusal, RetryClass};
 
 use crate::event_loop::context::Failure;
 
@@ -22,12 +22,14 @@ pub(crate) struct Done {
     pub owner: Target,
 }
 
-/// Only [`Self::Indeterminate`] leaves open whether the forward was applied.
+/// Only [`Self::Indeterminate`] and [`Self::Uncommitted`] leave open whether the forward was applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ForwardFailure {
     /// The last attempt was refused or not sent, and the retry rules allow no further one.
     Refused(Refused),
     Indeterminate(IndeterminateCause),
+    /// The owner has stored it, but has found no majority in time or has lost the leadership.
+    Uncommitted(Failure),
     /// The owner has refused it for a reason that would end a retry too.
     Declined(Failure),
     /// Too many bytes wait for the window of its owner.
@@ -43,7 +45,10 @@ impl ForwardFailure {
         let why = match self {
             Self::Refused(refused) => return of_refused(refused),
             Self::Indeterminate(cause) => return of_indeterminate(op, *cause),
-            Self::Declined(failure) => return failure.to_client(op.is_write()),
+            Self::Uncommitted(failure) if !op.is_write() => {
+                return failure.to_client(false).with_class(RetryClass::Retry)
+            }
+            Self::Uncommitted(failure) | Self::Declined(failure) => return failure.to_client(op.is_write()),
             Self::Stopping => return draining(),
             Self::QueueFull => {
                 "too much waits for the owner (peer-in-flight-bytes), which answers too slowly; send less"
@@ -73,4 +78,11 @@ pub(super) fn declined_by(op: ForwardOp, error: &PeerError) -> Option<Failure> {
         (PeerCode::Malformed, ForwardOp::CounterAdd) => Some(Failure::OVERFLOW),
         _ => None,
     }
+}
+
+/// The protocol has only `StorageFailed` for an unknown outcome, so the detail tells whether a disk is to blame.
+pub(super) fn uncommitted_by(error: &PeerError) -> Option<Failure> {
+    [Failure::QuorumTimeout, Failure::LeadershipLost]
+        .into_iter()
+        .find(|failure| failure.to_peer() == (error.code, &*error.detail))
 }

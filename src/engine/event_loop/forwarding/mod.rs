@@ -358,6 +358,9 @@ impl Forwards {
             if let Some(failure) = end::declined_by(pending.body.op(), error) {
                 return self.give_up(cx, id, ForwardFailure::Declined(failure));
             }
+            if let Some(failure) = end::uncommitted_by(error) {
+                return self.finish(cx, id, Err(ForwardFailure::Uncommitted(failure)));
+            }
             if error.code == PeerCode::UnsupportedKind && pending.body.is_versioned() {
                 return self.handle_unversioned_owner(cx, links, id, error.clone());
             }
@@ -419,7 +422,10 @@ impl Forwards {
             self.admission.release(*permit, end.is_ok(), cx.mono);
         }
         if let Some(chain) = pending.chain {
-            let may_be_applied = matches!(end, Ok(_) | Err(ForwardFailure::Indeterminate(_)));
+            let may_be_applied = matches!(
+                end,
+                Ok(_) | Err(ForwardFailure::Indeterminate(_) | ForwardFailure::Uncommitted(_))
+            );
             self.orders.on_finished(chain, id, may_be_applied);
         }
         counts::count_end(&cx.metrics, &pending.body, &end);

@@ -1,5 +1,5 @@
 //! Requests for the offsets and records of other replicas. Their number is bounded by the repairs and hand-overs that
-//! run at once.
+//! run at once, and by the window of `/caught-up`.
 
 use std::collections::VecDeque;
 
@@ -30,6 +30,7 @@ pub(crate) enum NoAnswer {
 pub(crate) enum Fetcher {
     Repair(u64),
     HandOver(u64),
+    CatchUp(u64),
 }
 
 pub(crate) type FetchResult = Result<FetchAnswer, NoAnswer>;

@@ -134,8 +134,10 @@ impl<H: Host> PeerStream<'_, H> {
         let cx = &mut *self.cx;
         let load = if cx.is_draining {
             cx.stop.on_request(cx.mono);
+            self.conn.next_write.on_refused();
             Load::Shedding
         } else {
+            self.conn.next_write.on_write(cx.mono);
             Load::Normal
         };
         let node_ids = &cx.node_ids;

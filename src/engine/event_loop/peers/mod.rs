@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::machines::handshake::{ListenerAction, ListenerHandshake, PeerIdentity};
+use felix_uring_protocol::machines::stop::NextWrite;
 use rustls::pki_types::CertificateDer;
 
 use super::context::{Context, PeerRequest, Reply, Slots};
@@ -63,6 +64,7 @@ struct Connection {
     serial: u64,
     /// Bytes of its replication requests in flight.
     replication_bytes: usize,
+    next_write: NextWrite,
     /// Why it is to be closed.
     fault: Option<&'static str>,
 }
@@ -117,6 +119,7 @@ impl Peers {
             early_streams: Vec::new(),
             serial: cx.host.next_connection_serial(),
             replication_bytes: 0,
+            next_write: NextWrite::default(),
             fault: None,
         };
         self.conns.insert(conn, (peer, StreamMap::default()));
@@ -256,6 +259,10 @@ impl Peers {
 
     pub(super) fn conn_ids(&self) -> impl Iterator<Item = ConnId> + '_ {
         self.conns.keys().copied()
+    }
+
+    pub(super) fn next_writes(&self) -> impl Iterator<Item = &NextWrite> {
+        self.conns.values().map(|(peer, _)| &peer.next_write)
     }
 
     pub(super) fn connections(&self) -> usize {

@@ -197,6 +197,20 @@ pub fn classify_error(error: &FrameError) -> Incoming {
     }
 }
 
+/// [`classify_oversize`], with an error that names the limit.
+pub fn classify_oversize_beyond(oversize: &Oversize, limit_bytes: u32) -> Incoming {
+    match oversize.request_id() {
+        Some(_) => classify_oversize(oversize),
+        None => Incoming::Unreadable {
+            why: frame_too_large(limit_bytes),
+        },
+    }
+}
+
+pub(super) fn frame_too_large(limit_bytes: u32) -> String {
+    format!("frame too large: the limit is {limit_bytes} bytes (max-client-frame-bytes); send smaller batches or values")
+}
+
 /// Classifies a frame that was discarded for exceeding the size limit.
 pub fn classify_oversize(oversize: &Oversize) -> Incoming {
     match oversize.request_id() {

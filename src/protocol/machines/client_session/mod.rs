@@ -10,6 +10,7 @@ mod classify;
 mod connection;
 mod isolation;
 mod large_answer;
+mod reclaim;
 mod stream;
 mod subscribe_frames;
 mod watch_resumes;
@@ -17,15 +18,16 @@ mod widths;
 
 pub use cache_routes::CacheRoutes;
 pub use classify::{
-    classify, classify_error, classify_inbound, classify_oversize, classify_publish, Incoming,
-    PublishReply, Requested,
+    classify, classify_error, classify_inbound, classify_oversize, classify_oversize_beyond,
+    classify_publish, Incoming, PublishReply, Requested,
 };
 pub use connection::{ConnectionClose, ConnectionSession};
 pub use isolation::{Isolation, IsolationDetector};
 pub use large_answer::LargeAnswer;
+pub use reclaim::{resume_allowance, ClientHabits, ReclaimPause, Shortage, ROOM_PATIENCE};
 pub use stream::{
-    OwedId, RefusedFrame, Reply, StreamAction, StreamDirection, StreamLimits, StreamSession,
-    Verdict, Written,
+    session_with_frame_limit, OwedId, RefusedFrame, Reply, StreamAction, StreamDirection,
+    StreamLimits, StreamSession, Verdict, Written,
 };
 pub use subscribe_frames::{cursor_error, event_stream_end, subscribed, watch_end, EventStreamEnd};
 pub use watch_resumes::WatchResumes;

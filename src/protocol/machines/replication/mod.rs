@@ -18,6 +18,7 @@ pub mod follower;
 pub mod frames;
 pub mod history;
 pub mod leader;
+pub mod standing;
 pub mod types;
 pub mod violation;
 

@@ -17,6 +17,8 @@ macro_rules! call {
 }
 
 mod caches;
+#[cfg(not(feature = "preview"))]
+mod closed;
 mod connections;
 mod failover;
 mod groups;
@@ -125,6 +127,8 @@ async fn main() -> Result<()> {
     }
     #[cfg(feature = "preview")]
     soon(preview::trim(site.as_ref().context("a broker")?)).await??;
+    #[cfg(not(feature = "preview"))]
+    soon(closed::run(site.as_ref().context("a broker")?)).await??;
     match site {
         Some(site) if facts["catalog"].is_string() => failover::run(&site).await,
         _ => Ok(()),

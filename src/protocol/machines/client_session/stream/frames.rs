@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use super::{OwedId, RefusedFrame, State, StreamDirection, StreamSession, Verdict};
 use crate::machines::client_code;
+use crate::machines::client_session::classify::frame_too_large;
 use crate::machines::client_session::{Incoming, PublishReply, Requested};
 use crate::machines::correlation::Family;
 use crate::machines::MonoTime;
@@ -64,7 +65,10 @@ impl StreamSession {
                 self.refuse_publish(reply, client_code::invalid(why))
             }
             Incoming::OversizePublish { request_id } => {
-                let refusal = Refusal::new(ErrorCode::LimitExceeded, "frame too large");
+                let refusal = Refusal::new(
+                    ErrorCode::LimitExceeded,
+                    frame_too_large(self.frame_limit_bytes),
+                );
                 self.refuse_publish(PublishReply::Binary { request_id }, refusal)
             }
             Incoming::Unframeable => {

@@ -31,6 +31,7 @@ use bytes::BytesMut;
 
 use super::classify::{PublishReply, Requested};
 use crate::ids::{CorrelationId, Offset};
+use crate::limits::MAX_CLIENT_FRAME_BYTES;
 use crate::machines::client_code;
 use crate::machines::correlation::Slots;
 use crate::machines::MonoTime;
@@ -167,6 +168,8 @@ enum State {
 pub struct StreamSession {
     direction: StreamDirection,
     limits: StreamLimits,
+    /// Only named in refusals: the driver's reader enforces it.
+    frame_limit_bytes: u32,
     state: State,
     offer: ClientOffer,
     /// Publishes that await their outcome, each with its sequence number in the order of answers.
@@ -182,12 +185,26 @@ pub struct StreamSession {
     actions: VecDeque<StreamAction>,
 }
 
+/// [`StreamSession::new`] for a broker whose frames may have `frame_limit_bytes`. It is no method, because that type is
+/// released.
+pub fn session_with_frame_limit(
+    direction: StreamDirection,
+    limits: StreamLimits,
+    frame_limit_bytes: u32,
+) -> StreamSession {
+    StreamSession {
+        frame_limit_bytes,
+        ..StreamSession::new(direction, limits)
+    }
+}
+
 impl StreamSession {
     /// A stream the client has just opened.
     pub fn new(direction: StreamDirection, limits: StreamLimits) -> Self {
         Self {
             direction,
             limits,
+            frame_limit_bytes: MAX_CLIENT_FRAME_BYTES,
             state: State::Anonymous,
             offer: ClientOffer::default(),
             owed: Slots::new(limits.publishes),
