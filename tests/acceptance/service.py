@@ -116,7 +116,8 @@ class Service:
 
     def subscribe_with_new_client(self):
         with self.cluster.connect(self.requests % 3) as client, client.subscribe(*SCOPE, "quiet"):
-            pass
+            if self.requests % (4 * NEW_CLIENT_EVERY) == 0:
+                client.subscribe_sharded(*SCOPE, "wide").close()
 
     def poll(self):
         for record in self.client.group_poll(*SCOPE, "jobs", 0, "workers", wait=0):
