@@ -175,6 +175,8 @@ class Operator(threading.Thread):
         self.duration = duration
         self.began = time.monotonic()
         self.is_over = threading.Event()
+        # The first leader of a shard gets it back after a restart.
+        self.preferred = cluster.leader("quiet")
         self.kept = None
         self.waits = []
         self.error = None
@@ -183,7 +185,7 @@ class Operator(threading.Thread):
         try:
             while not self.is_over.wait(self.duration / ROLLS / 3):
                 if self.kept is None and time.monotonic() >= self.began + self.duration / 4:
-                    self.kept = self.cluster.leader("quiet")
+                    self.kept = self.preferred
                 brokers = [broker for broker in self.cluster.brokers if broker is not self.kept]
                 self.waits.append(brokers[len(self.waits) % len(brokers)].restart()[1])
         except Exception as error:  # noqa: BLE001
