@@ -88,6 +88,13 @@ impl Env {
         (self.ageing.age_us, self.ageing.never_rests) = (age_us, age_us > 0);
     }
 
+    /// Makes retention delete a run's records, unless [`Self::draw_ageing`] has ruled out age limits.
+    pub(super) fn shorten_age(&mut self, age_us: u64) {
+        if self.catalog.is_replicated(0) {
+            self.ageing.age_us = age_us;
+        }
+    }
+
     pub(super) fn default_age_us(&self, node: usize) -> u64 {
         match self.ageing.odd_broker == Some(node) {
             true => ODD_AGE_US,

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use felix_uring_protocol::catalog::policy::Quotas;
+use felix_uring_protocol::catalog::queue::{FileKeys, QueueSettings};
 use felix_uring_protocol::catalog::{
     core_of, parse_catalog, Catalog, CatalogDraft, Consistency, DraftAssignment, DraftKey,
     DraftNode, DraftSharded, DraftTenant,
@@ -74,6 +75,8 @@ pub struct SimCatalog {
     quotas: BTreeMap<&'static str, Quotas>,
     /// The first version that revokes the tokens of `REVOCABLE`.
     revoked_from: Option<usize>,
+    /// The queue settings by shard, and by the first version that has them.
+    queues: BTreeMap<(usize, usize), QueueSettings>,
 }
 
 impl SimCatalog {
@@ -93,6 +96,7 @@ impl SimCatalog {
             leaders,
             quotas: BTreeMap::new(),
             revoked_from: None,
+            queues: BTreeMap::new(),
         }
     }
 
@@ -148,7 +152,7 @@ impl SimCatalog {
         Arc::clone(&self.parsed[&version])
     }
 
-    /// A draft has no fields for quotas and revocations, so they are added to its TOML.
+    /// A draft has no fields for quotas, revocations and queue settings, so they are added to its TOML.
     fn text(&self, version: usize) -> String {
         let mut text = draft(self, version).to_toml().expect("a draft is TOML");
         for tenant in TENANTS {
@@ -160,6 +164,16 @@ impl SimCatalog {
             }
             text = text.replacen(&id, &(id.clone() + &policy), 1);
         }
+        for (shard, Shard { id, .. }) in self.shards.iter().enumerate() {
+            let (tenant, name) = (&id.tenant, &id.name);
+            let table = format!(
+                "[[stream]]\ntenant = \"{tenant}\"\nnamespace = \"ns\"\nname = \"{name}\"\n"
+            );
+            let keys = FileKeys::from(self.queue_at(version, shard));
+            let keys = toml::to_string(&keys).expect("settings are TOML");
+            assert!(keys.is_empty() || text.contains(&table), "{table}");
+            text = text.replacen(&table, &(table.clone() + &keys), 1);
+        }
         text
     }
 
@@ -170,8 +184,31 @@ impl SimCatalog {
 
     /// Adds a version that revokes the tokens of `REVOCABLE`. Returns its number.
     pub(super) fn revoke(&mut self) -> usize {
+        let version = self.repeat_newest();
+        *self.revoked_from.insert(version)
+    }
+
+    /// Adds a version with the assignments of the newest. Returns its number.
+    pub(super) fn repeat_newest(&mut self) -> usize {
         self.versions.push(self.versions[self.newest()].clone());
-        *self.revoked_from.insert(self.newest())
+        self.newest()
+    }
+
+    /// Sets a stream's queue settings from `version` on.
+    pub(super) fn set_queue(&mut self, version: usize, shard: usize, settings: QueueSettings) {
+        self.queues.insert((shard, version), settings);
+    }
+
+    /// A stream's newest queue settings.
+    pub(super) fn queue(&self, shard: usize) -> QueueSettings {
+        self.queue_at(self.newest(), shard)
+    }
+
+    fn queue_at(&self, version: usize, shard: usize) -> QueueSettings {
+        let latest = self.queues.range((shard, 0)..=(shard, version)).next_back();
+        latest
+            .map(|(_, settings)| settings.clone())
+            .unwrap_or_default()
     }
 
     pub(super) fn replica_view(&self, version: usize, shard: usize) -> ReplicaView {

@@ -124,7 +124,7 @@ impl World {
 }
 
 impl Env {
-    fn streams_with_groups(&self) -> Vec<usize> {
+    pub(super) fn streams_with_groups(&self) -> Vec<usize> {
         let shards = 0..self.catalog.shards.len();
         shards
             .filter(|shard| self.plan.group_requests > 0 && !self.catalog.shards[*shard].is_cache())
@@ -135,6 +135,9 @@ impl Env {
         self.consumers.last_ticket += 1;
         let ticket = self.consumers.last_ticket;
         self.judge.on_group_ask(owner, at, ticket, &op);
+        let now_us = self.clock_us(owner.node);
+        self.judge
+            .on_queue_request(owner.node, at, ticket, &op, now_us);
         self.consumers.asked.insert(ticket, op.clone());
         self.to_core(1, owner, CoreInput::Group { at, ticket, op });
     }
@@ -151,6 +154,9 @@ impl Env {
             return;
         };
         self.note(|| format!("{at:?} {op:?}: {result:?}"));
+        let now_us = self.clock_us(owner.node);
+        self.judge
+            .on_queue_answer(ticket, &op, result.is_ok(), now_us);
         if let (GroupOp::Ack { offset }, Ok(_)) = (&op, &result) {
             self.judge.on_ack_confirmed(owner.node, at, *offset);
         }
@@ -172,6 +178,7 @@ impl Env {
                 self.ask_group(owner, at, next);
             }
             (GroupOp::Describe, Ok(GroupReply::Info(info))) if !self.may_inject => {
+                self.judge.on_queue_described(at, info);
                 let is_drained = info.in_flight == 0
                     && info.owed == 0
                     && info.committed.unwrap_or(0) >= info.tail;
@@ -210,6 +217,8 @@ impl Env {
             };
             self.ask_group(owner, at, op);
         }
-        self.ask_group(owner, at, poll(4, 0));
+        // An ordered group has nothing more until those requests are done.
+        let wait_ms = if self.work_queues.is_some() { 500 } else { 0 };
+        self.ask_group(owner, at, poll(4, wait_ms));
     }
 }

@@ -201,6 +201,8 @@ pub struct Env {
     pub reports: Reports,
     pub(super) etcd: super::etcd::Etcd,
     pub(super) ageing: super::ageing::Ageing,
+    /// `None` in a run without work queues.
+    pub(super) work_queues: Option<super::work_queues::WorkQueues>,
     pub(super) habits: super::habits::Habits,
     pub(super) tenancy: super::tenancy::Tenancy,
     pub(super) wiretap: super::scenarios::Wiretap,

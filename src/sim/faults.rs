@@ -182,6 +182,10 @@ impl World {
         if self.env.catalog.shards[shard].is_cache() || !self.env.catalog.is_replicated(shard) {
             return;
         }
+        // Like the command `trim`, this would pass the records that a work queue keeps.
+        if self.env.judge.has_kept(shard) {
+            return;
+        }
         let assignment = self.env.catalog.current(shard).clone();
         let node = *self.env.random.faults.pick(&assignment.replicas);
         let core = self.env.core_of(node, shard);

@@ -31,6 +31,7 @@ pub(crate) enum Feature {
     SharedCommits,
     SecondPublisher,
     SmallSlices,
+    WorkQueues,
 }
 
 impl Feature {
@@ -46,7 +47,8 @@ impl Feature {
             Self::ChangesOfCores
             | Self::AcceptedLosses
             | Self::RepeatedPayloads
-            | Self::ReleasesWithoutRuns => 200,
+            | Self::ReleasesWithoutRuns
+            | Self::WorkQueues => 200,
             Self::IdleShards | Self::HastyOperator | Self::OutageDrill | Self::ExtremeSettings => {
                 150
             }

@@ -60,6 +60,7 @@ pub mod subscribers;
 mod successions;
 mod tenancy;
 pub mod trace;
+mod work_queues;
 pub mod workload;
 pub mod world;
 

@@ -104,6 +104,11 @@ fn simulated_clusters_keep_their_invariants() {
         "runs_with_unequal_links",
         "starts_with_extreme_settings",
         "runs_with_an_extreme_linger",
+        "changes_of_queue_settings",
+        "trims_of_kept_streams",
+        "ordered_batches",
+        "records_taken_back",
+        "delayed_retries",
     ];
     assert_counts_above(0, &totals["readings"], &readings);
     let faults = [

@@ -12,6 +12,7 @@ pub mod last;
 mod losses;
 mod matching;
 mod promises;
+mod queues;
 pub mod readings;
 pub mod refusals;
 pub mod replication;
@@ -123,6 +124,7 @@ pub struct Judge {
     pub readings: ReadingWatch,
     trimmed: Trimmed,
     pub groups: GroupsWatch,
+    queues: queues::QueuesWatch,
     pub subscribers: SubscribersWatch,
     handovers: Handovers,
     /// By shard, the generation of the last accepted loss.

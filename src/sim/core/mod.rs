@@ -169,6 +169,7 @@ impl Core {
         }
         let is_busy = self.running.as_mut().is_some_and(|it| it.event_loop.turn());
         let spent_us = self.stay_busy(env);
+        self.note_queue_settings(env);
         self.replay(env);
         let led = (0..self.shards.len()).filter(|shard| self.leads_any(env, *shard));
         let led: Vec<_> = led.collect();

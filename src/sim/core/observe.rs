@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use felix_uring_engine::event_loop::host::Decision;
+use felix_uring_protocol::catalog::queue::queue_of;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::machines::cache::record::ValueRecord;
 use felix_uring_protocol::machines::cache::{CacheLog, CompactionStep, Lookup, Served, NO_OP_KEY};
@@ -226,6 +227,9 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
                 } => {
                     let (key, life) = (stream_of(at.shard), core.seen.group_lives[&at]);
                     let (of, tail) = (GroupLife { at, life }, core.journal.durable_tail(key));
+                    let now_us = env.clock_us(core.at.node);
+                    env.judge
+                        .on_queue_batch(core.at, of, &records, now_us, &core.journal);
                     for record in &records {
                         env.judge
                             .on_delivery(core.at, of, record, tail, &core.journal);
@@ -266,6 +270,19 @@ fn counted(shard: &ShardId, machine: &ShardLeader) -> Vec<Counted> {
 }
 
 impl Core {
+    /// Shows the checkers the queue settings by which this core has just taken its turn.
+    pub(super) fn note_queue_settings(&self, env: &mut Env) {
+        let Some(running) = self.running.as_ref().filter(|_| env.work_queues.is_some()) else {
+            return;
+        };
+        let catalog = running.event_loop.cx.routes.catalog();
+        let now_us = env.clock_us(self.at.node);
+        for (shard, id) in self.shards.iter().enumerate() {
+            env.judge
+                .on_queue_in_force(self.at, shard, queue_of(catalog, id), now_us);
+        }
+    }
+
     /// Once a new leader has compared its logs with its followers' (`is_verified`), gives the logs to the checker as
     /// the content that the followers must match in this generation.
     pub(super) fn note_verified(&mut self, env: &mut Env, shard: usize, is_verified: bool) {
@@ -441,6 +458,14 @@ impl Core {
         }
         env.note_append(node, key, change);
         if let Change::RaiseBase { base } = change {
+            if key.log == SimLog::Stream {
+                let is_leader = self
+                    .view
+                    .is_some_and(|view| env.catalog.assignment(view, key.shard).leader == node);
+                let now_us = env.clock_us(node);
+                env.judge
+                    .check_kept(self.at, key, *base, is_leader, now_us, journal);
+            }
             env.judge.on_base_raised(node, key, *base, journal);
         }
         if let Some((_, generation)) = seen.follower_work.take().filter(|(of, _)| *of == key) {

@@ -147,6 +147,9 @@ impl World {
         world.env.draw_quotas();
         world.env.draw_ageing();
         world.env.draw_habits(seed);
+        if let Some(choices) = Feature::WorkQueues.choices(seed) {
+            world.env.draw_work_queues(choices);
+        }
         if is_on_etcd {
             world.env.draw_etcd();
         }
@@ -190,6 +193,7 @@ impl World {
             has_second_publisher: false,
             has_small_slices: false,
             replica_linger: DEFAULT_LINGER,
+            work_queues: None,
             habits: Default::default(),
             tenancy: Tenancy::new(seed),
             ageing: super::ageing::Ageing::new(seed),
@@ -255,6 +259,7 @@ impl World {
             self.env.now_us = self.env.now_us.max(at_us);
             if matches!(event, Event::LastWords)
                 && self.is_over()
+                && !self.lift_backlog_limits()
                 && !self.run_hang_drill()
                 && !self.run_outage_drill()
             {

@@ -30,8 +30,11 @@ impl World {
         false
     }
 
-    /// I98: what still slows or pauses a shard.
+    /// I98, I113: what still slows or pauses a shard or a group.
     pub(crate) fn restraint(&self) -> Option<(u8, String)> {
+        if let Some(stuck) = self.env.judge.stuck_queue() {
+            return Some(stuck);
+        }
         (0..self.env.catalog.shards.len()).find_map(|shard| {
             let node = self.env.catalog.current(shard).leader;
             let core = self.nodes[node].get(self.env.core_of(node, shard))?;

@@ -61,6 +61,7 @@ impl World {
         }
         self.group_requests_made += 1;
         self.ask_a_group();
+        self.step_work_queues();
         let gap_us = self.env.plan.request_gap_us.max(20_000);
         let after_us = self.env.random.upkeep.below(2 * gap_us);
         self.env.schedule(after_us, Event::GroupRequest);

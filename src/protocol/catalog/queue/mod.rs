@@ -23,8 +23,8 @@ use stored::Stored;
 
 pub(super) use stored::is_used;
 pub use stored::{queue_of_spec, set_queue, spec_with_queue, WORK_QUEUES};
-pub use text::{group_warning, parse_delay, parse_timeout};
-pub(super) use text::{read_queue, FileKeys};
+pub(super) use text::read_queue;
+pub use text::{group_warning, parse_delay, parse_timeout, FileKeys};
 
 /// The most groups that one stream declares in `keep_for`. Removed groups stay in force beside them for a grace period.
 pub const MAX_KEPT_GROUPS: usize = 32;

@@ -97,7 +97,7 @@ fn read_wait(
 
 /// The queue keys of a `[[stream]]`, for writing. Those with their default are left out.
 #[derive(Serialize)]
-pub(in crate::catalog) struct FileKeys {
+pub struct FileKeys {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     keep_for: BTreeSet<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
