@@ -1,0 +1,215 @@
+#!/usr/bin/env python3
+"""Runs the work queue with which docs/groups.md begins: first as it is written, and then under load and faults.
+
+It needs the published Python client, and etcd on the PATH.
+"""
+
+import argparse
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from first_week import next_line, start_broker
+from local import PATIENCE_S, ROOT, local, until
+
+JOBS, GROUP = "stream/t1/default/jobs", "billing"
+WORKERS = 8
+MIB = 1 << 20
+SEGMENT_BYTES = 12 * MIB
+# Of all jobs together. A shard gets twice its backlog limit, so the publisher has to wait for the workers.
+TOTAL_BYTES = 96 * MIB
+BACKLOG_BYTES = 4 * MIB
+RETENTION_BYTES = 64 << 10
+# The example's worker, with jobs that note their end in one file. Some fail at their first attempt.
+WORKER = """\
+import os
+import example
+
+finished = os.open("finished", os.O_WRONLY | os.O_APPEND)
+
+def handle(shard, job):
+    number = int(bytes(job.payload).split()[0])
+    if number % 499 == 0 and job.attempts == 1:
+        raise ValueError(f"job {number} fails, as planned")
+    os.write(finished, b"%d %d %d\\n" % (shard, job.offset, number))
+
+example.handle = handle
+example.work()
+"""
+
+
+def first_block(language):
+    return re.search(rf"(?ms)^```{language}\n(.*?)^```", (ROOT / "docs/groups.md").read_text())[1]
+
+
+def start_queue(c):
+    c.up(f"--nodes 3 --catalog etcd -- --segment-bytes {SEGMENT_BYTES} --prewritten-segments 1")
+    c.run(first_block("sh"))
+    (c.work / "example.py").write_text(first_block("python"))
+
+
+def total(c, column):
+    shards = json.loads(c.run(f"felix-uring group describe {JOBS} {GROUP} --json"))["shards"]
+    return sum(shard[column] for shard in shards)
+
+
+def kill_leader(c, node):
+    """Waits until every shard could do without its leader, and kills `node`."""
+    c.run("felix-uring cluster status --check --wait")
+    for shard in json.loads(c.run(f"felix-uring cluster shards {JOBS} --json"))["shards"]:
+        c.replaceable_leader(f"{JOBS}/{shard['shard']}")
+    os.kill(node["pid"], signal.SIGKILL)
+
+
+def example(c, _):
+    """The worker does the jobs of every shard, before and after the death of the broker that it dialled first."""
+    start_queue(c)
+    # A batch whose ack is lost with the broker comes again after this time.
+    c.run(f"felix-uring cluster set {JOBS} --group-visibility-timeout 10s --yes --wait")
+    worker = c.start(f'exec "{sys.executable}" -u example.py', stderr=None, bufsize=0)
+
+    def check_jobs(first):
+        missing = {str(number) for number in range(first, first + 100)}
+        c.run(f"felix-uring publish {JOBS} --key-delimiter ,", "\n".join(sorted(missing)).encode())
+        while missing:
+            missing.discard(next_line(worker).split()[-1])
+
+    check_jobs(0)
+    kill_leader(c, c.facts["nodes"][0])
+    check_jobs(100)
+
+
+class Load:
+    def __init__(self, c, jobs):
+        self.c = c
+        self.jobs = jobs
+        self.padding = b"x" * (TOTAL_BYTES // jobs)
+        self.workers = []
+        self.publisher = None
+        self.commands = [Path(f"/proc/{node['pid']}/cmdline").read_text().split("\0")[:-1] for node in c.facts["nodes"]]
+        (c.work / "finished").touch()
+        (c.work / "worker.py").write_text(WORKER)
+
+    def publish(self, numbers):
+        with (self.c.work / "jobs").open("wb") as file:
+            file.writelines(b"%d,%d %s\n" % (number, number, self.padding) for number in numbers)
+        command = f"exec felix-uring publish {JOBS} --key-delimiter , --timeout {PATIENCE_S}s < jobs"
+        self.publisher = self.c.start(command, stderr=None)
+
+    def start_workers(self):
+        command = f'exec "{sys.executable}" worker.py 2>> workers.log'
+        self.workers = [self.c.start(command) for _ in range(WORKERS)]
+
+    def finished(self):
+        """The shard, offset and number of each job that has ended, in that order."""
+        assert all(worker.poll() is None for worker in self.workers), (self.c.work / "workers.log").read_text()
+        assert self.publisher.poll() in (None, 0), "the publisher has failed"
+        lines = (self.c.work / "finished").read_bytes().split(b"\n")[:-1]
+        return [tuple(map(int, line.split())) for line in lines]
+
+    def count(self):
+        return len({number for _, _, number in self.finished()})
+
+    def wait_for(self, count):
+        while (before := self.count()) < count:
+            time.sleep(0.5)
+            until(lambda: self.count() > before, "another job is done")
+
+    def restart(self, index):
+        """Stops a broker as its service manager would, and starts it again."""
+        node = self.c.facts["nodes"][index]
+        os.kill(node["pid"], signal.SIGTERM)
+        self.start_again(index)
+
+    def start_again(self, index):
+        node = self.c.facts["nodes"][index]
+        command_line = Path(f"/proc/{node['pid']}/cmdline")
+        until(lambda: has_ended(command_line), "the broker has ended")
+        node["pid"] = start_broker(self.c, node, self.commands[index]).pid
+        self.c.run("felix-uring cluster status --check --wait")
+
+    def check_order(self):
+        """Returns how many jobs were repeated."""
+        finished = self.finished()
+        seen, newest = set(), {}
+        for shard, offset, _ in finished:
+            if (shard, offset) not in seen:
+                assert offset > newest.get(shard, -1), f"shard {shard} finished {offset} after {newest[shard]}"
+                seen.add((shard, offset))
+                newest[shard] = offset
+        assert {number for _, _, number in finished} == set(range(self.jobs)), "jobs are lost"
+        return len(finished) - self.jobs
+
+    def segment_bytes(self):
+        """Of the broker that has most."""
+        directories = [Path(self.c.facts["dir"], node["node_id"]) for node in self.c.facts["nodes"]]
+        sizes = subprocess.run(["du", "-sk", *directories], capture_output=True, text=True, check=False).stdout
+        return max(int(line.split()[0]) for line in sizes.splitlines()) << 10
+
+
+def has_ended(command_line):
+    try:
+        return not command_line.read_bytes()
+    except OSError:
+        return True
+
+
+def load(c, options):
+    start_queue(c)
+    limits = f"--retention-age 0s --retention-bytes {RETENTION_BYTES} --max-backlog-bytes {BACKLOG_BYTES}"
+    c.run(f"felix-uring cluster remove {JOBS} --now --yes --wait")
+    c.run(re.sub(r"--(retention-age|max-backlog-bytes) \S+", "", first_block("sh")).replace("--yes", f"{limits} --yes"))
+    c.run(f"felix-uring cluster set {JOBS} --group-retry-delays 50ms --group-visibility-timeout 10s --yes --wait")
+    jobs = options.jobs
+    queue = Load(c, jobs)
+    began = time.monotonic()
+
+    # These wait far beyond the size limit, for a group that has not polled yet.
+    queue.publish(range(jobs // 3))
+    assert queue.publisher.wait(PATIENCE_S) == 0
+    queue.publish(range(jobs // 3, jobs))
+    queue.start_workers()
+    queue.wait_for(jobs // 10)
+    kill_leader(c, c.facts["nodes"][0])
+    queue.wait_for(jobs // 5)
+    queue.start_again(0)
+    done_at_restarts = queue.count()
+    for index in range(len(c.facts["nodes"])):
+        queue.restart(index)
+    done_after_restarts = queue.count()
+    queue.wait_for(jobs)
+    assert queue.publisher.wait(PATIENCE_S) == 0
+    seconds = time.monotonic() - began
+    until(lambda: total(c, "lag") == 0, "every job is acknowledged")
+    assert total(c, "dead_letters") == 0
+    repeated = queue.check_order()
+    print(f"{jobs} jobs in {seconds:.0f} s, in order; {repeated} were repeated")
+    print(f"the rolling restart began at job {done_at_restarts} and ended at job {done_after_restarts}")
+
+    # A broker keeps its open segment, the last full one, a prewritten one, and freed ones for reuse.
+    until(lambda: queue.segment_bytes() <= TOTAL_BYTES * 2 // 3, "the disk space returns")
+    print(f"{TOTAL_BYTES // MIB} MiB of jobs have left at most {queue.segment_bytes() // MIB} MiB on a broker")
+
+
+PARTS = {part.__name__: part for part in (example, load)}
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("programs", help="the directory of felix-uring")
+    parser.add_argument("--jobs", type=int, default=100_000)
+    parser.add_argument("--part", choices=PARTS, action="append")
+    options = parser.parse_args()
+    for name in options.part or PARTS:
+        with local(options.programs) as c:
+            PARTS[name](c, options)
+        print(f"ok: {name}", flush=True)
+
+
+if __name__ == "__main__":
+    main()
