@@ -131,7 +131,7 @@ impl Env {
             .collect()
     }
 
-    fn ask_group(&mut self, owner: CoreAt, at: GroupAt, op: GroupOp) {
+    pub(super) fn ask_group(&mut self, owner: CoreAt, at: GroupAt, op: GroupOp) {
         self.consumers.last_ticket += 1;
         let ticket = self.consumers.last_ticket;
         self.judge.on_group_ask(owner, at, ticket, &op);
@@ -159,6 +159,9 @@ impl Env {
             .on_queue_answer(ticket, &op, result.is_ok(), now_us);
         if let (GroupOp::Ack { offset }, Ok(_)) = (&op, &result) {
             self.judge.on_ack_confirmed(owner.node, at, *offset);
+        }
+        if let (Ok(reply), true) = (&result, self.may_inject) {
+            self.work_on_queue(owner, at, &op, reply);
         }
         let members = self.consumers.members.entry(at).or_default();
         match (&op, &result) {

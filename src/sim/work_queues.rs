@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use felix_uring_protocol::catalog::queue::{set_queue, GroupOrder, QueueSettings};
+use felix_uring_protocol::machines::group::{GroupOp, GroupReply};
 
-use super::consumers::group_name;
-use super::env::Env;
+use super::consumers::{group_name, poll, GroupAt};
+use super::env::{CoreAt, Env};
 use super::random::Choices;
 use super::world::World;
 
@@ -56,6 +57,46 @@ impl Env {
             change_per_mille: *choices.pick(&[0, 0, 15, 40]),
             choices,
         });
+    }
+
+    /// Often lets a member go on from an answer as a worker would. Random requests alone rarely meet a live claim.
+    pub(super) fn work_on_queue(
+        &mut self,
+        owner: CoreAt,
+        at: GroupAt,
+        op: &GroupOp,
+        reply: &GroupReply,
+    ) {
+        let Some(WorkQueues { choices, .. }) = &mut self.work_queues else {
+            return;
+        };
+        let mut next = Vec::new();
+        match (op, reply) {
+            (_, GroupReply::Records(records)) if !records.is_empty() && choices.chance(600) => {
+                let (done, rest) = records.split_at(choices.index(records.len() + 1));
+                next.extend(done.iter().map(|record| GroupOp::Ack {
+                    offset: record.offset,
+                }));
+                next.push(rest.first().map_or(poll(4, 500), |failed| GroupOp::Nack {
+                    offset: failed.offset,
+                    delay: Duration::ZERO,
+                    attempts: failed.attempts,
+                }));
+            }
+            (GroupOp::Nack { offset, .. }, _) => {
+                // A careless member goes on with its batch.
+                next.extend(
+                    choices
+                        .chance(300)
+                        .then_some(GroupOp::Ack { offset: offset + 1 }),
+                );
+                next.push(poll(4, 500));
+            }
+            _ => {}
+        }
+        for op in next {
+            self.ask_group(owner, at, op);
+        }
     }
 }
 

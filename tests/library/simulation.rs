@@ -106,6 +106,7 @@ fn simulated_clusters_keep_their_invariants() {
         "runs_with_an_extreme_linger",
         "changes_of_queue_settings",
         "trims_of_kept_streams",
+        "backlog_refusals",
         "ordered_batches",
         "records_taken_back",
         "delayed_retries",

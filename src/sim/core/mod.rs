@@ -324,7 +324,7 @@ impl Core {
             agreement,
             catalog,
             metrics: Arc::clone(&metrics),
-            state: SharedState::new(NodeInfo::default(), MetricsHub::new(Vec::new())),
+            state: SharedState::new(NodeInfo::default(), MetricsHub::with_cores(self.cores)),
         };
         // A simulated broker saves each catalog as it gets it.
         setup.state.note_saved(u64::MAX);

@@ -43,6 +43,7 @@ pub(super) struct Seen {
     /// The end offset of the live values that the running compaction has appended again.
     compacted_end: u64,
     group_lives: BTreeMap<GroupAt, u64>,
+    backlog_refusals: u64,
 }
 
 /// What has been observed of a shard's latest leader state machine.
@@ -271,11 +272,20 @@ fn counted(shard: &ShardId, machine: &ShardLeader) -> Vec<Counted> {
 
 impl Core {
     /// Shows the checkers the queue settings by which this core has just taken its turn.
-    pub(super) fn note_queue_settings(&self, env: &mut Env) {
+    pub(super) fn note_queue_settings(&mut self, env: &mut Env) {
         let Some(running) = self.running.as_ref().filter(|_| env.work_queues.is_some()) else {
             return;
         };
-        let catalog = running.event_loop.cx.routes.catalog();
+        let cx = &running.event_loop.cx;
+        let refusals = cx
+            .state
+            .metrics()
+            .health(self.at.core)
+            .queue_refused_batches
+            .get();
+        let counted = std::mem::replace(&mut self.seen.backlog_refusals, refusals);
+        env.judge.count("backlog_refusals", refusals - counted);
+        let catalog = cx.routes.catalog();
         let now_us = env.clock_us(self.at.node);
         for (shard, id) in self.shards.iter().enumerate() {
             env.judge
