@@ -5,6 +5,7 @@ It needs the published Python client, and etcd on the PATH.
 """
 
 import argparse
+import contextlib
 import json
 import os
 import re
@@ -14,7 +15,7 @@ import sys
 import time
 from pathlib import Path
 
-from first_week import next_line, start_broker
+from first_week import next_line
 from local import PATIENCE_S, ROOT, local, until
 
 JOBS, GROUP = "stream/t1/default/jobs", "billing"
@@ -25,17 +26,20 @@ SEGMENT_BYTES = 12 * MIB
 TOTAL_BYTES = 96 * MIB
 BACKLOG_BYTES = 4 * MIB
 RETENTION_BYTES = 64 << 10
+SLOW_RUN_S = 60
 # The example's worker, with jobs that note their end in one file. Some fail at their first attempt.
 WORKER = """\
-import os
+import os, sys, time
 import example
 
 finished = os.open("finished", os.O_WRONLY | os.O_APPEND)
 
 def handle(shard, job):
-    number = int(bytes(job.payload).split()[0])
+    number = int(bytes(job.payload).partition(b",")[0])
     if number % 499 == 0 and job.attempts == 1:
         raise ValueError(f"job {number} fails, as planned")
+    if os.path.exists("slow"):
+        time.sleep(float(sys.argv[1]))
     os.write(finished, b"%d %d %d\\n" % (shard, job.offset, number))
 
 example.handle = handle
@@ -48,7 +52,8 @@ def first_block(language):
 
 
 def start_queue(c):
-    c.up(f"--nodes 3 --catalog etcd -- --segment-bytes {SEGMENT_BYTES} --prewritten-segments 1")
+    storage = f"--segment-bytes {SEGMENT_BYTES} --prewritten-segments 1 --retention-grace-s 0"
+    c.up(f"--nodes 3 --catalog etcd -- {storage}")
     c.run(first_block("sh"))
     (c.work / "example.py").write_text(first_block("python"))
 
@@ -58,12 +63,34 @@ def total(c, column):
     return sum(shard[column] for shard in shards)
 
 
-def kill_leader(c, node):
-    """Waits until every shard could do without its leader, and kills `node`."""
+def wait_until_redundant(c):
+    """Returns once every shard of the queue could do without its leader."""
     c.run("felix-uring cluster status --check --wait")
     for shard in json.loads(c.run(f"felix-uring cluster shards {JOBS} --json"))["shards"]:
         c.replaceable_leader(f"{JOBS}/{shard['shard']}")
-    os.kill(node["pid"], signal.SIGKILL)
+
+
+def process_of(c, node):
+    """The process id of a broker that `cluster up` runs, or None."""
+    for children in Path(f"/proc/{c.process.pid}/task").glob("*/children"):
+        for child in children.read_text().split():
+            with contextlib.suppress(OSError):
+                if node["client"] in Path(f"/proc/{child}/cmdline").read_text().split("\0"):
+                    return int(child)
+    return None
+
+
+def start_again(c, node):
+    """Lets `cluster up` replace a broker that has been told to stop, or was killed."""
+    until(lambda: process_of(c, node) is None, "the broker has ended")
+
+    def has_started():
+        c.process.send_signal(signal.SIGUSR1)
+        time.sleep(0.5)
+        return process_of(c, node) is not None
+
+    until(has_started, "the broker has started")
+    c.run(f"felix-uring status --ready --wait {node['admin']} && felix-uring cluster status --check --wait")
 
 
 def example(c, _):
@@ -80,7 +107,8 @@ def example(c, _):
             missing.discard(next_line(worker).split()[-1])
 
     check_jobs(0)
-    kill_leader(c, c.facts["nodes"][0])
+    wait_until_redundant(c)
+    os.kill(c.facts["nodes"][0]["pid"], signal.SIGKILL)
     check_jobs(100)
 
 
@@ -91,23 +119,28 @@ class Load:
         self.padding = b"x" * (TOTAL_BYTES // jobs)
         self.workers = []
         self.publisher = None
-        self.commands = [Path(f"/proc/{node['pid']}/cmdline").read_text().split("\0")[:-1] for node in c.facts["nodes"]]
         (c.work / "finished").touch()
+        (c.work / "workers.log").touch()
         (c.work / "worker.py").write_text(WORKER)
 
     def publish(self, numbers):
         with (self.c.work / "jobs").open("wb") as file:
-            file.writelines(b"%d,%d %s\n" % (number, number, self.padding) for number in numbers)
+            file.writelines(b"%d,%s\n" % (number, self.padding) for number in numbers)
         command = f"exec felix-uring publish {JOBS} --key-delimiter , --timeout {PATIENCE_S}s < jobs"
         self.publisher = self.c.start(command, stderr=None)
 
     def start_workers(self):
-        command = f'exec "{sys.executable}" worker.py 2>> workers.log'
+        """While the file `slow` exists, jobs take so long that they outlast the faults."""
+        (self.c.work / "slow").touch()
+        job_s = min(WORKERS * SLOW_RUN_S / self.jobs, 0.1)
+        command = f'exec "{sys.executable}" worker.py {job_s} 2>> workers.log'
         self.workers = [self.c.start(command) for _ in range(WORKERS)]
 
     def finished(self):
         """The shard, offset and number of each job that has ended, in that order."""
-        assert all(worker.poll() is None for worker in self.workers), (self.c.work / "workers.log").read_text()
+        log = (self.c.work / "workers.log").read_text()
+        assert all(worker.poll() is None for worker in self.workers), log[-2000:]
+        assert not re.search(r"(?m)^[\w.]+Error: .*(?<!as planned)\n", log), log[-2000:]
         assert self.publisher.poll() in (None, 0), "the publisher has failed"
         lines = (self.c.work / "finished").read_bytes().split(b"\n")[:-1]
         return [tuple(map(int, line.split())) for line in lines]
@@ -119,19 +152,6 @@ class Load:
         while (before := self.count()) < count:
             time.sleep(0.5)
             until(lambda: self.count() > before, "another job is done")
-
-    def restart(self, index):
-        """Stops a broker as its service manager would, and starts it again."""
-        node = self.c.facts["nodes"][index]
-        os.kill(node["pid"], signal.SIGTERM)
-        self.start_again(index)
-
-    def start_again(self, index):
-        node = self.c.facts["nodes"][index]
-        command_line = Path(f"/proc/{node['pid']}/cmdline")
-        until(lambda: has_ended(command_line), "the broker has ended")
-        node["pid"] = start_broker(self.c, node, self.commands[index]).pid
-        self.c.run("felix-uring cluster status --check --wait")
 
     def check_order(self):
         """Returns how many jobs were repeated."""
@@ -152,19 +172,11 @@ class Load:
         return max(int(line.split()[0]) for line in sizes.splitlines()) << 10
 
 
-def has_ended(command_line):
-    try:
-        return not command_line.read_bytes()
-    except OSError:
-        return True
-
-
 def load(c, options):
     start_queue(c)
     limits = f"--retention-age 0s --retention-bytes {RETENTION_BYTES} --max-backlog-bytes {BACKLOG_BYTES}"
-    c.run(f"felix-uring cluster remove {JOBS} --now --yes --wait")
-    c.run(re.sub(r"--(retention-age|max-backlog-bytes) \S+", "", first_block("sh")).replace("--yes", f"{limits} --yes"))
-    c.run(f"felix-uring cluster set {JOBS} --group-retry-delays 50ms --group-visibility-timeout 10s --yes --wait")
+    pace = "--group-retry-delays 50ms --group-visibility-timeout 10s"
+    c.run(f"felix-uring cluster set {JOBS} {limits} {pace} --yes --wait")
     jobs = options.jobs
     queue = Load(c, jobs)
     began = time.monotonic()
@@ -172,16 +184,20 @@ def load(c, options):
     # These wait far beyond the size limit, for a group that has not polled yet.
     queue.publish(range(jobs // 3))
     assert queue.publisher.wait(PATIENCE_S) == 0
+    wait_until_redundant(c)
     queue.publish(range(jobs // 3, jobs))
     queue.start_workers()
     queue.wait_for(jobs // 10)
-    kill_leader(c, c.facts["nodes"][0])
-    queue.wait_for(jobs // 5)
-    queue.start_again(0)
+    nodes = c.facts["nodes"]
+    os.kill(nodes[0]["pid"], signal.SIGKILL)
+    queue.wait_for(jobs // 4)
+    start_again(c, nodes[0])
     done_at_restarts = queue.count()
-    for index in range(len(c.facts["nodes"])):
-        queue.restart(index)
+    for node in nodes:
+        os.kill(process_of(c, node), signal.SIGTERM)
+        start_again(c, node)
     done_after_restarts = queue.count()
+    (c.work / "slow").unlink()
     queue.wait_for(jobs)
     assert queue.publisher.wait(PATIENCE_S) == 0
     seconds = time.monotonic() - began
