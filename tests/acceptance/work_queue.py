@@ -10,7 +10,6 @@ import json
 import os
 import re
 import signal
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -23,9 +22,11 @@ WORKERS = 8
 MIB = 1 << 20
 SEGMENT_BYTES = 12 * MIB
 # Of all jobs together. A shard gets twice its backlog limit, so the publisher has to wait for the workers.
-TOTAL_BYTES = 96 * MIB
-BACKLOG_BYTES = 4 * MIB
+TOTAL_BYTES = 192 * MIB
+BACKLOG_BYTES = 8 * MIB
 RETENTION_BYTES = 64 << 10
+# The open segment, a prewritten one, and twice the two segments that hold the last records of the shards.
+LEFT_BYTES = 6 * SEGMENT_BYTES
 SLOW_RUN_S = 60
 # The example's worker, with jobs that note their end in one file. Some fail at their first attempt.
 WORKER = """\
@@ -165,11 +166,22 @@ class Load:
         assert {number for _, _, number in finished} == set(range(self.jobs)), "jobs are lost"
         return len(finished) - self.jobs
 
-    def segment_bytes(self):
-        """Of the broker that has most."""
-        directories = [Path(self.c.facts["dir"], node["node_id"]) for node in self.c.facts["nodes"]]
-        sizes = subprocess.run(["du", "-sk", *directories], capture_output=True, text=True, check=False).stdout
-        return max(int(line.split()[0]) for line in sizes.splitlines()) << 10
+    def stop_workers(self):
+        for worker in self.workers:
+            worker.terminate()
+            worker.wait(PATIENCE_S)
+
+
+def segment_bytes(c):
+    """The size of the segment files of each broker."""
+
+    def size(path):
+        with contextlib.suppress(FileNotFoundError):
+            return path.stat().st_size
+        return 0
+
+    logs = [Path(c.facts["dir"], node["node_id"], "data/core-log/0") for node in c.facts["nodes"]]
+    return [sum(map(size, log.glob("seg-*.fxl"))) for log in logs]
 
 
 def load(c, options):
@@ -185,6 +197,7 @@ def load(c, options):
     queue.publish(range(jobs // 3))
     assert queue.publisher.wait(PATIENCE_S) == 0
     wait_until_redundant(c)
+    assert min(segment_bytes(c)) >= TOTAL_BYTES // 3
     queue.publish(range(jobs // 3, jobs))
     queue.start_workers()
     queue.wait_for(jobs // 10)
@@ -207,9 +220,12 @@ def load(c, options):
     print(f"{jobs} jobs in {seconds:.0f} s, in order; {repeated} were repeated")
     print(f"the rolling restart began at job {done_at_restarts} and ended at job {done_after_restarts}")
 
-    # A broker keeps its open segment, the last full one, a prewritten one, and freed ones for reuse.
-    until(lambda: queue.segment_bytes() <= TOTAL_BYTES * 2 // 3, "the disk space returns")
-    print(f"{TOTAL_BYTES // MIB} MiB of jobs have left at most {queue.segment_bytes() // MIB} MiB on a broker")
+    queue.stop_workers()
+    try:
+        until(lambda: max(segment_bytes(c)) <= LEFT_BYTES, "the disk space returns")
+    finally:
+        left = [size // MIB for size in segment_bytes(c)]
+        print(f"{TOTAL_BYTES // MIB} MiB of jobs have left segments of {left} MiB on the brokers")
 
 
 PARTS = {part.__name__: part for part in (example, load)}
