@@ -148,17 +148,18 @@ impl Judge {
         stream.is_some_and(|stream| stream.has_kept)
     }
 
+    /// `settings` has the core's own visibility timeout if the stream sets none.
     pub(crate) fn on_queue_in_force(
         &mut self,
         core: CoreAt,
         shard: usize,
-        settings: &QueueSettings,
+        settings: QueueSettings,
         now_us: u64,
     ) {
         let in_force = &mut self.queues.in_force;
         let known = in_force.get(&(core, shard));
-        if known.is_none_or(|(known, _)| known != settings) {
-            in_force.insert((core, shard), (settings.clone(), now_us));
+        if known.is_none_or(|(known, _)| *known != settings) {
+            in_force.insert((core, shard), (settings, now_us));
         }
     }
 
@@ -343,14 +344,12 @@ impl Judge {
             claims.retain(|_, claim| matches!(claim.fate, Fate::TakenBack(_)));
             claims.values_mut().for_each(|claim| claim.until_us = 0);
         }
-        let timeout = settings.as_ref().map(|known| {
-            let timeout = known.visibility_timeout.unwrap_or(GROUP_LIMITS.claim);
-            timeout.as_micros() as u64 - CLOCK_SLACK_US
-        });
+        let timeout = settings.as_ref().and_then(|known| known.visibility_timeout);
+        let timeout_us = timeout.map_or(0, |timeout| timeout.as_micros() as u64);
         for record in records {
             let mut claim = Claim {
                 attempts: record.attempts,
-                until_us: now_us + timeout.unwrap_or(0),
+                until_us: now_us + timeout_us.saturating_sub(CLOCK_SLACK_US),
                 settings: settings.clone(),
                 tickets: Vec::new(),
                 may_have_failed: false,
@@ -359,6 +358,8 @@ impl Judge {
             for (ticket, request) in &self.queues.requests {
                 if (request.node, request.at, request.offset) == (core.node, at, record.offset) {
                     claim.meet(*ticket, request);
+                    // The request may as well have ended the previous claim, so its answer says nothing of this one.
+                    claim.settings = None;
                 }
             }
             machine.claims.insert(record.offset, claim);
@@ -396,7 +397,10 @@ impl Judge {
             }
         };
         if let Some(fault) = fault {
-            self.fail(112, format!("{core:?} {at:?} delivers {offset} {fault}"));
+            self.fail(
+                112,
+                format!("{core:?} {at:?} delivers {offset} at {now_us} us, {fault}: {claim:?}"),
+            );
         }
     }
 

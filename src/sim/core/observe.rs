@@ -288,8 +288,12 @@ impl Core {
         let catalog = cx.routes.catalog();
         let now_us = env.clock_us(self.at.node);
         for (shard, id) in self.shards.iter().enumerate() {
+            let mut settings = queue_of(catalog, id).clone();
+            settings
+                .visibility_timeout
+                .get_or_insert(cx.settings.groups.claim);
             env.judge
-                .on_queue_in_force(self.at, shard, queue_of(catalog, id), now_us);
+                .on_queue_in_force(self.at, shard, settings, now_us);
         }
     }
 
