@@ -231,6 +231,7 @@ impl Group {
                 }
                 let delivery = Delivery {
                     attempts: 0,
+                    was_claimed: false,
                     state: DeliveryState::Ready,
                 };
                 self.open.insert(offset, delivery);

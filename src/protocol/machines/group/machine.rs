@@ -24,6 +24,8 @@ pub(super) struct Delivery {
     /// How often the record was delivered. Restarts at 0 when the record is redriven or the group is restored from its
     /// logs.
     pub attempts: u32,
+    /// A member has been given the record, even if that delivery was taken back and does not count.
+    pub was_claimed: bool,
     pub state: DeliveryState,
 }
 
@@ -396,6 +398,7 @@ impl Group {
             // The poll will not return this record, so the delivery does not count.
             delivery.attempts = delivery.attempts.saturating_sub(1);
         }
+        delivery.was_claimed |= matches!(state, DeliveryState::Claimed { .. });
         let old = std::mem::replace(&mut delivery.state, state.clone());
         self.unqueue(offset, &old);
         match state {
@@ -453,6 +456,7 @@ impl Group {
     pub(super) fn owe_redriven(&mut self, offset: u64) {
         let delivery = Delivery {
             attempts: 0,
+            was_claimed: false,
             state: DeliveryState::Ready,
         };
         self.redriven.insert(offset, delivery);

@@ -492,11 +492,12 @@ impl Group {
         self.run_polls(now);
     }
 
-    fn take(&mut self, offset: u64, payload: Bytes) -> Delivered {
+    pub(super) fn take(&mut self, offset: u64, payload: Bytes) -> Delivered {
         let mut skipped_before = 0;
         if offset == self.next && !self.ready.contains(offset) {
             let delivery = Delivery {
                 attempts: 0,
+                was_claimed: false,
                 state: DeliveryState::Taken,
             };
             self.open.insert(offset, delivery);

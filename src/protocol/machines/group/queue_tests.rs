@@ -97,6 +97,17 @@ fn late_acks_count_only_in_order() {
     assert_eq!(rig.offsets(), [2]);
 }
 
+/// Such an ack may be meant for another record that had this offset before a failover.
+#[test]
+fn an_ack_does_not_finish_a_record_that_no_member_was_given() {
+    let mut rig = ordered(1);
+    rig.group.take(0, "job".into());
+    assert_eq!(
+        refusal(&mut rig, GroupOp::Ack { offset: 0 }),
+        GroupRefusal::NotHandedOut
+    );
+}
+
 #[test]
 fn a_dead_letter_lets_the_shard_go_on_and_a_redriven_record_waits_for_the_batch() {
     let mut rig = ordered(4);

@@ -117,7 +117,7 @@ impl Group {
         let Some(delivery) = self.delivery(offset) else {
             return self.on_repeated_ack(ticket, offset);
         };
-        if self.is_taken_back(offset) {
+        if self.is_taken_back(offset) && delivery.was_claimed {
             // A late ack counts if it keeps the order, so that a member which is slower than its claims makes progress.
             if self.follows_unfinished(offset) {
                 return self.answer(ticket, Err(GroupRefusal::ClaimGone));
