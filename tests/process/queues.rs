@@ -127,6 +127,31 @@ async fn every_replica_keeps_what_a_named_group_has_not_finished() {
     );
 }
 
+/// That is the state of an older release, which refuses a catalog file with `keep_for`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_catalog_lacks_the_setting_deletes_nothing() {
+    let mut brokers = Brokers::prepare_with(2, |spec| {
+        spec.streams = vec![
+            replicated(QUEUE, 2, "leader"),
+            replicated(WITNESS, 2, "leader"),
+        ];
+        spec.extra_args.push("--retention-age-s=1".into());
+    });
+    let outdated = brokers.cluster.catalog().with_extension("old");
+    std::fs::copy(brokers.cluster.catalog(), &outdated).unwrap();
+    let leader = brokers.cluster.node_mut(0);
+    leader.set_flag("--catalog", outdated.display().to_string());
+    brokers.edit_catalog(|catalog| {
+        let queue = catalog["stream"][0].as_table_mut().unwrap();
+        queue.insert("keep_for".into(), vec!["workers"].into());
+    });
+    brokers.start_node(1);
+    brokers.start_node(0);
+    let (_client, mut publisher) = client(&brokers, 0).await;
+    publisher.publish_until_taken(QUEUE).await;
+    assert_kept_from(&brokers, &[0, 1], 0).await;
+}
+
 /// Publishes records of 1,000 bytes until one is refused. Returns how many were taken, and the refusal's text.
 async fn fill(publisher: &mut Stream) -> (u64, String) {
     for taken in 0..1000 {

@@ -57,7 +57,7 @@ pub use message::{Control, CoreMessage};
 pub(super) use meters::{Admission, Meter, Throttled};
 pub(super) use publishers::Publishers;
 pub use retention::shard_of;
-pub(super) use retention::{follower_bound, key_of_stream};
+pub(super) use retention::{follower_bound, key_of_queue, key_of_stream};
 pub(super) use runs::{push_growing, Entry, Run, RunReply, FULL_RUN_BYTES};
 pub(super) use slots::{slot_of, Slots};
 pub(super) use storage::{

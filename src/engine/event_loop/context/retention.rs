@@ -54,6 +54,12 @@ pub(crate) fn key_of_stream(shard: &ShardId) -> u64 {
     stream_key([tenant, namespace, shard.name.as_str()])
 }
 
+/// The key under which brokers tell each other the limits of a stream with `keep_for`. Under its usual key they report no
+/// limit, so that a broker whose catalog lacks `keep_for`, as that of an older release must, deletes none of its records.
+pub(crate) fn key_of_queue(shard: &ShardId) -> u64 {
+    !key_of_stream(shard)
+}
+
 #[derive(Default)]
 pub(super) struct State {
     /// The limits that the storage has change with time alone.
@@ -76,11 +82,19 @@ impl<H: Host> Context<H> {
         stream.map(|it| it.retention.into()).unwrap_or_default()
     }
 
+    fn limits_key(&self, shard: &ShardId) -> u64 {
+        if self.queue_settings(shard).keep_for.is_empty() {
+            key_of_stream(shard)
+        } else {
+            key_of_queue(shard)
+        }
+    }
+
     /// The limits of a stream in this cluster, whatever the clocks do.
     pub(crate) fn cluster_limits(&self, shard: &ShardId) -> Limits {
         let (own, defaults) = (self.declared_limits(shard), self.default_limits());
         let policy = &self.agreed.latest.policy;
-        policy.limits(key_of_stream(shard), own, defaults)
+        policy.limits(self.limits_key(shard), own, defaults)
     }
 
     /// Tells the storage how long a stream's log is kept. Caches and counters are states: theirs keep all.
@@ -99,7 +113,7 @@ impl<H: Host> Context<H> {
         }
         let (own, defaults) = (self.declared_limits(shard), self.default_limits());
         let (agreement, now) = (&self.agreed.latest, self.agreed.now);
-        let limits = agreement.limits(key_of_stream(shard), own, defaults, now);
+        let limits = agreement.limits(self.limits_key(shard), own, defaults, now);
         let retention = Retention {
             bytes: limits.bytes.unwrap_or(0),
             age_us: limits.age_us.unwrap_or(0),

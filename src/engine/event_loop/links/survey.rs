@@ -6,13 +6,15 @@ use std::sync::Arc;
 
 use felix_uring_protocol::catalog::RouteTable;
 use felix_uring_protocol::ids::{NodeId, ShardKind};
-use felix_uring_protocol::machines::agreement::{Concern, LimitTable, Report, Survey, OBEYS_TRIMS};
+use felix_uring_protocol::machines::agreement::{
+    Concern, LimitTable, Limits, Report, Survey, OBEYS_TRIMS,
+};
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::outcome::SendResult;
 use felix_uring_protocol::machines::peer::{Request, StreamSlot};
 
 use super::{Links, Requester};
-use crate::event_loop::context::{key_of_stream, Context};
+use crate::event_loop::context::{key_of_queue, key_of_stream, Context};
 use crate::event_loop::host::Host;
 
 const QUESTION_BYTES: u32 = 28;
@@ -47,9 +49,7 @@ impl Links {
             .load(Ordering::Relaxed);
         let is_widened = std::mem::replace(&mut surveyor.surveys_all, all) != all;
         if is_widened || !before.is_some_and(|it| Arc::ptr_eq(&it, &cx.routes)) {
-            let streams = cx.routes.catalog().streams();
-            let streams = streams.map(|it| (key_of_stream(&it.shard_id(0)), it.retention.into()));
-            let own = LimitTable::new(cx.default_limits(), streams.chain([OBEYS_TRIMS]).collect());
+            let own = own_limits(cx);
             surveyor
                 .machine
                 .on_catalog(own, peers(cx, all), cx.agreed.now);
@@ -66,6 +66,24 @@ impl Links {
             }
         }
     }
+}
+
+fn own_limits(cx: &Context<impl Host>) -> LimitTable {
+    let unlimited = Limits {
+        bytes: Some(0),
+        age_us: Some(0),
+    };
+    let mut rows = vec![OBEYS_TRIMS];
+    for stream in cx.routes.catalog().streams() {
+        let first = stream.shard_id(0);
+        if cx.queue_settings(&first).keep_for.is_empty() {
+            rows.push((key_of_stream(&first), stream.retention.into()));
+        } else {
+            rows.push((key_of_stream(&first), unlimited));
+            rows.push((key_of_queue(&first), stream.retention.into()));
+        }
+    }
+    LimitTable::new(cx.default_limits(), rows)
 }
 
 pub(super) fn question(token: Requester) -> Request<Requester> {
