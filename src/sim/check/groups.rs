@@ -3,6 +3,8 @@
 //! record stored as finished is not delivered again, no record exceeds its limit of delivery attempts, and each request
 //! gets one answer.
 
+mod history;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -357,45 +359,6 @@ impl Judge {
         self.count("groups_drained", 1);
         let group = self.groups.groups.entry(at).or_default();
         group.drained = Some((node, tail));
-    }
-
-    /// Whether a member has asked to finish the record at `offset`, which must be `record` if that is given.
-    pub(super) fn may_be_finished(&self, at: GroupAt, offset: u64, record: Option<&Bytes>) -> bool {
-        let groups = self.groups.groups.get(&at).into_iter();
-        let finished = groups.flat_map(|group| group.finished.range((offset, Bytes::new())..));
-        finished
-            .take_while(|(found, _)| *found == offset)
-            .any(|(_, bytes)| record.is_none_or(|record| record == bytes))
-    }
-
-    /// Whether the record at `offset` may be finished, a dead letter or trimmed.
-    pub(super) fn may_be_passed(&self, at: GroupAt, offset: u64) -> bool {
-        let mut letters = self
-            .groups
-            .groups
-            .get(&at)
-            .into_iter()
-            .flat_map(|group| &group.buried);
-        self.may_be_finished(at, offset, None)
-            || letters.any(|(buried, ..)| *buried == offset)
-            || offset < self.trimmed_for(at)
-    }
-
-    /// The highest offset to which any replica has trimmed the group's stream.
-    pub(super) fn trimmed_for(&self, at: GroupAt) -> u64 {
-        let key = LogKey::new(at.shard, SimLog::Stream);
-        let bases = self.trimmed.bases.iter().filter(|((_, of), _)| *of == key);
-        let known = self.groups.groups.get(&at).map_or(0, |group| group.trimmed);
-        bases.map(|(_, base)| *base).fold(known, u64::max)
-    }
-
-    pub(super) fn was_redriven(&self, at: GroupAt, offset: u64) -> bool {
-        let group = self.groups.groups.get(&at);
-        group.is_some_and(|group| group.redriven.contains_key(&offset))
-    }
-
-    pub(super) fn may_lack_dead_letters(&self, shard: usize) -> bool {
-        self.groups.partial.contains(&shard)
     }
 
     pub(super) fn forget_group_asks(&mut self, node: usize) {

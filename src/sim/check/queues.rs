@@ -5,6 +5,7 @@
 //! ended a claim to have done so. It judges only by settings that a core has had for a while.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use felix_uring_protocol::catalog::queue::{GroupOrder, QueueSettings};
 use felix_uring_protocol::machines::group::{Delivered, GroupInfo, GroupOp};
@@ -27,6 +28,8 @@ pub(super) struct QueuesWatch {
     streams: BTreeMap<usize, Declared>,
     /// By core and shard: the settings in the core's catalog, and since when by the broker's clock.
     in_force: BTreeMap<(CoreAt, usize), (QueueSettings, u64)>,
+    /// The shortest visibility timeout among all those. A poll that waits keeps the timeout with which it arrived.
+    shortest_timeouts: BTreeMap<(CoreAt, usize), Duration>,
     /// By broker: its latest machine of each group.
     machines: BTreeMap<(usize, GroupAt), Machine>,
     /// The unanswered requests that name an offset, by ticket.
@@ -148,7 +151,7 @@ impl Judge {
         stream.is_some_and(|stream| stream.has_kept)
     }
 
-    /// `settings` has the core's own visibility timeout if the stream sets none.
+    /// `settings` has the core's own attempts and visibility timeout where the stream sets none.
     pub(crate) fn on_queue_in_force(
         &mut self,
         core: CoreAt,
@@ -156,6 +159,13 @@ impl Judge {
         settings: QueueSettings,
         now_us: u64,
     ) {
+        let timeout = settings.visibility_timeout.unwrap_or_default();
+        let shortest = self
+            .queues
+            .shortest_timeouts
+            .entry((core, shard))
+            .or_insert(timeout);
+        *shortest = timeout.min(*shortest);
         let in_force = &mut self.queues.in_force;
         let known = in_force.get(&(core, shard));
         if known.is_none_or(|(known, _)| *known != settings) {
@@ -299,7 +309,9 @@ impl Judge {
         };
         let delays = settings.retry_delays.iter();
         let delay = delays.take(failed.attempts as usize).next_back();
-        if let Some(delay) = delay.filter(|_| leaves_delay) {
+        // After its last attempt a record rests only while its dead letter cannot be stored.
+        let is_retried = Some(failed.attempts) < settings.max_attempts;
+        if let Some(delay) = delay.filter(|_| leaves_delay && is_retried) {
             failed.fate = Fate::Delayed(nack.sent_us + delay.as_micros() as u64);
         }
         if is_ordered {
@@ -344,7 +356,8 @@ impl Judge {
             claims.retain(|_, claim| matches!(claim.fate, Fate::TakenBack(_)));
             claims.values_mut().for_each(|claim| claim.until_us = 0);
         }
-        let timeout = settings.as_ref().and_then(|known| known.visibility_timeout);
+        let timeout = self.queues.shortest_timeouts.get(&(core, at.shard));
+        let timeout = timeout.filter(|_| settings.is_some());
         let timeout_us = timeout.map_or(0, |timeout| timeout.as_micros() as u64);
         for record in records {
             let mut claim = Claim {

@@ -292,6 +292,9 @@ impl Core {
             settings
                 .visibility_timeout
                 .get_or_insert(cx.settings.groups.claim);
+            settings
+                .max_attempts
+                .get_or_insert(cx.settings.groups.attempts);
             env.judge
                 .on_queue_in_force(self.at, shard, settings, now_us);
         }
