@@ -79,7 +79,10 @@ class Service:
             step()
             del self.failing_since[step.__name__]
         except felix.FelixError as error:
-            self.errors[f"{step.__name__}: {type(error).__name__} {error.code}: {str(error)[:100]}"] += 1
+            kind = f"{step.__name__}: {type(error).__name__} {error.code}: {str(error)[:100]}"
+            if kind not in self.errors:
+                print(f"request {self.requests} has the first error in {kind}", flush=True)
+            self.errors[kind] += 1
             if error.code == "limit_exceeded":
                 self.failures.append(f"{step.__name__} was refused: {error}")
         self.longest_outage_s = max(self.longest_outage_s, time.monotonic() - began)

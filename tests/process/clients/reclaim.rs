@@ -21,6 +21,19 @@ async fn pooled(brokers: &Brokers) -> (Client, Vec<Stream>) {
     (client, pool)
 }
 
+/// Like the published clients, reads each closed subscription to its end and does not resume it.
+async fn subscribe_and_close(client: &Client, token: &str, count: usize) {
+    for _ in 0..count {
+        let mut request = client.stream(token).await;
+        request.send(subscribe_frame(FIRST, StartAt::Latest)).await;
+        let answer = request.answers.answer().await;
+        assert!(matches!(answer, Answer::Subscribed(_)), "{answer:?}");
+        let events = within(PATIENCE, "an event stream", client.conn.accept_uni()).await;
+        let mut events = Answers::new(events.expect("an event stream"));
+        tokio::spawn(async move { while events.next().await.is_ok() {} });
+    }
+}
+
 async fn resume_offset(events: &mut Events) -> u64 {
     match events.last_words().await {
         Ok(Answer::ShardMoved(moved)) => moved.resume_from.expect("an offset"),
@@ -36,17 +49,18 @@ async fn a_client_that_grants_no_more_event_streams_gets_its_quietest_back() {
     pool[0].must_publish(FIRST, b"before").await;
     let mut open = client.subscribe(&token, FIRST, StartAt::Earliest).await;
     assert_eq!(open.take(1).await[0].0, 0);
-    // Like the published clients, it reads a closed subscription to its end and does not resume it.
-    for _ in 0..250 {
-        let mut request = client.stream(&token).await;
-        request.send(subscribe_frame(FIRST, StartAt::Latest)).await;
-        let answer = request.answers.answer().await;
-        assert!(matches!(answer, Answer::Subscribed(_)), "{answer:?}");
-        let events = within(PATIENCE, "an event stream", client.conn.accept_uni()).await;
-        let mut events = Answers::new(events.expect("an event stream"));
-        tokio::spawn(async move { while events.next().await.is_ok() {} });
-    }
+    subscribe_and_close(&client, &token, 250).await;
     assert_eq!(resume_offset(&mut open).await, 1);
+}
+
+/// A cluster client dials an entry broker that has restarted again, and opens no pool on that connection.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_without_a_pool_gets_its_event_streams_back_too() {
+    let brokers = Brokers::start(1);
+    let client = Client::connect(&brokers, 0).await;
+    client.conn.set_max_concurrent_uni_streams(200u32.into());
+    subscribe_and_close(&client, &brokers.token(), 250).await;
+    assert!(brokers.metric(0, RECLAIMED) > 0.0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

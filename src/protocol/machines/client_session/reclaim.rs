@@ -26,7 +26,7 @@ const PAUSE_AFTER_NONE: Duration = Duration::from_millis(100);
 pub struct ClientHabits {
     /// The single-broker client opens a unidirectional stream on each connection for subscriptions.
     has_opened_uni: bool,
-    has_subscribed: bool,
+    subscribed: usize,
     has_had_pool: bool,
 }
 
@@ -35,7 +35,7 @@ impl ClientHabits {
     /// a cluster client opens first. The pool ends when the application drops the client and all its subscriptions.
     pub fn on_stream_opened(&mut self, is_bidirectional: bool, open: usize) -> bool {
         self.has_opened_uni |= !is_bidirectional;
-        let is_new = !self.has_had_pool && !self.has_subscribed && !self.has_opened_uni;
+        let is_new = !self.has_had_pool && self.subscribed == 0 && !self.has_opened_uni;
         let is_pool = is_new && open >= POOL_STREAMS;
         self.has_had_pool |= is_pool;
         is_pool
@@ -44,13 +44,16 @@ impl ClientHabits {
     /// `has_pool` says whether any connection from the client's address has a pool. A cluster client opens further
     /// connections without one for the subscriptions that exceed the first.
     pub fn on_subscribed(&mut self, has_pool: bool) {
-        self.has_subscribed = true;
+        self.subscribed += 1;
         self.has_had_pool |= has_pool;
     }
 
     /// Whether this is a cluster client. The single-broker client reads `shard_moved` too, but does not resume.
+    ///
+    /// When its entry broker has restarted, a cluster client dials it again for subscriptions alone. That broker has
+    /// never seen the pool, so as many subscriptions count as one.
     pub fn resumes_subscriptions(&self) -> bool {
-        self.has_had_pool && !self.has_opened_uni
+        (self.has_had_pool || self.subscribed >= POOL_STREAMS) && !self.has_opened_uni
     }
 }
 
@@ -153,5 +156,17 @@ mod tests {
         further.on_subscribed(true);
         let resume = [cluster, single, further].map(|habits| habits.resumes_subscriptions());
         assert_eq!(resume, [true, false, true]);
+    }
+
+    #[test]
+    fn many_subscriptions_count_as_a_pool() {
+        let [mut redialled, mut single] = [(); 2].map(|()| ClientHabits::default());
+        single.on_stream_opened(false, 1);
+        for _ in 0..POOL_STREAMS {
+            assert!(!redialled.resumes_subscriptions());
+            redialled.on_subscribed(false);
+            single.on_subscribed(false);
+        }
+        assert!(redialled.resumes_subscriptions() && !single.resumes_subscriptions());
     }
 }
