@@ -278,17 +278,21 @@ impl Reader {
             offset: from,
             base: from.saturating_add(1),
         };
+        let mut visited = HashSet::new();
         let read = walk.run(|wanted| {
+            visited.insert((wanted.core, wanted.segment));
             self.fetch(LogId(id), wanted)
                 .map_err(|error| match error.kind() {
                     ErrorKind::NotFound => self.why_gone(wanted).unwrap_or(given_back.clone()),
                     _ => ReadError::Io(error.to_string()),
                 })
         });
+        // A reused file can lead the walk astray, so that it fails in another segment.
+        let is_astray = || visited.iter().any(|&(core, seq)| self.is_freed(core, seq));
         read.map_err(|error| match error {
             // Since the scan, a running broker has dropped these records in a rewrite, or has reused the file.
             ReadError::Damaged { core, segment, .. }
-                if self.is_newer(core, segment) || self.is_freed(core, segment) =>
+                if self.is_newer(core, segment) || self.is_freed(core, segment) || is_astray() =>
             {
                 given_back
             }

@@ -16,6 +16,7 @@ use crate::rewriting::{append, keep_little_of_the_busy_one, rounds, BUSY, SLOW};
 const KEPT: u32 = 2;
 const KEPT_RECORDS: u64 = 60;
 const ROUNDS: u64 = 40;
+const MOST_READERS: usize = 60;
 
 /// Makes whoever opens a file wait until this is dropped.
 struct Lease(File);
@@ -179,14 +180,23 @@ fn a_file_that_is_reused_while_it_is_open_is_no_damage() {
     let path = dir.path().to_owned();
     on_core(config(dir.path()), move |storage| async move {
         write(&storage, BUSY, 100).await;
-        let mut reader = Reader::open(&path, 1).expect("opens");
-        // This leaves every file open.
-        assert_eq!(reader.verify().records, 100);
         keep_little_of_the_busy_one(&storage);
-        write(&storage, BUSY, 200).await;
+        // The pool decides which freed files it reuses, and when. So readers are added until one of them is hit.
+        let (mut readers, mut given_back) = (Vec::new(), Vec::new());
+        while given_back.is_empty() {
+            assert!(readers.len() < MOST_READERS, "no open file was reused");
+            let mut reader = Reader::open(&path, 1).expect("opens");
+            // This leaves every file open.
+            if reader.verify().given_back.is_empty() {
+                readers.push(reader);
+            }
+            write(&storage, BUSY, 20).await;
+            for report in readers.iter_mut().map(|reader| reader.verify()) {
+                assert_eq!(report.damaged, [], "{report:?}");
+                given_back.extend(report.given_back);
+            }
+        }
         storage.close().await.expect("closes");
-        let report = reader.verify();
-        assert_eq!(report.damaged, [], "{report:?}");
-        assert_eq!(report.given_back, [name(BUSY).to_string()]);
+        assert_eq!(given_back[0], name(BUSY).to_string());
     });
 }
