@@ -414,7 +414,7 @@ impl SharedState {
     }
 
     pub(crate) fn short_disk(&self, core: usize) -> Option<Arc<ShortDisk>> {
-        lock(&self.short_disks[core]).clone()
+        lock(self.short_disks.get(core)?).clone()
     }
 
     pub(crate) fn set_short_disk(&self, core: usize, disk: Option<ShortDisk>) {
