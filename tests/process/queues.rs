@@ -142,7 +142,9 @@ async fn a_leader_whose_catalog_lacks_the_setting_deletes_nothing() {
     let leader = brokers.cluster.node_mut(0);
     leader.set_flag("--catalog", outdated.display().to_string());
     brokers.edit_catalog(|catalog| {
-        let queue = catalog["stream"][0].as_table_mut().unwrap();
+        let mut streams = catalog["stream"].as_array_mut().unwrap().iter_mut();
+        let queue = streams.find(|stream| stream["name"] == QUEUE.into());
+        let queue = queue.unwrap().as_table_mut().unwrap();
         queue.insert("keep_for".into(), vec!["workers"].into());
     });
     brokers.start_node(1);

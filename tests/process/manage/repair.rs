@@ -117,7 +117,7 @@ fn deleting_one_log_by_hand_leaves_the_other_shards_alone() {
 #[test]
 fn a_full_cluster_refuses_only_publishes_and_puts_and_can_be_emptied() {
     let Some(disks) = (0..3)
-        .map(|_| small_disk(100 << 20))
+        .map(|_| small_disk(128 << 20))
         .collect::<Option<Vec<_>>>()
     else {
         return;
