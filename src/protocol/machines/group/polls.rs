@@ -238,6 +238,11 @@ impl Group {
             return None;
         }
         let redelivery = self.ready.lowest().filter(|offset| *offset < self.tail);
+        if self.is_ordered && redelivery.is_some() {
+            // In a group that was loaded from its logs, a redriven record may lie beyond unfinished ones.
+            self.pass_finished();
+            return redelivery.min(Some(self.next));
+        }
         redelivery.or_else(|| self.next_new())
     }
 

@@ -125,6 +125,17 @@ fn a_dead_letter_lets_the_shard_go_on_and_a_redriven_record_waits_for_the_batch(
 }
 
 #[test]
+fn a_redriven_record_keeps_its_place_after_a_restart() {
+    let mut rig = Rig::new(3);
+    rig.poll(3);
+    rig.ask(GroupOp::DeadLetter { offset: 1 });
+    rig.ask(GroupOp::Redrive { offset: 1 });
+    rig.settings.order = GroupOrder::Shard;
+    rig.restart();
+    assert_eq!(rig.offsets(), [0, 1, 2]);
+}
+
+#[test]
 fn a_release_takes_back_the_later_records_too() {
     let mut rig = ordered(3);
     rig.poll(3);
