@@ -254,7 +254,8 @@ def main():
     parser.add_argument("--max-subscriptions", type=int, default=1400, help="a short run needs fewer")
     args = parser.parse_args()
     limits = f"--max-connections {MAX_CONNECTIONS} --max-subscriptions {args.max_subscriptions}"
-    with cluster_of(3, args.programs, limits) as cluster:
+    # At this rate of writes, the default memory for recent records would take hours to fill, and look like a leak.
+    with cluster_of(3, args.programs, f"{limits} --recent-bytes 1MiB") as cluster:
         for name in "quiet", "jobs":
             cluster.create("stream", name)
         cluster.create("stream", "wide", SHARDS)
