@@ -168,7 +168,10 @@ impl Worker<'_> {
                 // The job goes on, and its ack may still count.
                 Err(fault) if is_claim_over(&fault) => {
                     let Claim { shard, offset, .. } = claim;
-                    tracing::warn!("shard {shard}, offset {offset}: the claim has ended, so another member may be doing this record too");
+                    // An extension can also cross the ack of a job that has just ended.
+                    if self.shared.with(|claims| claims.current()) == Some(claim) {
+                        tracing::warn!("shard {shard}, offset {offset}: the claim has ended, so another member may be doing this record too");
+                    }
                     std::future::pending().await
                 }
                 Err(fault) => self.shared.fail(fault),
