@@ -92,7 +92,7 @@ fn run_commands(shared: &Shared, exec: &Exec) {
             Run::Excused => Outcome::Unused,
         };
         if breaker.is_open() && !was_open {
-            tracing::warn!("the command fails for one record after another, so this worker slows down until a run succeeds");
+            tracing::warn!("the command fails for one record after another, so this worker slows down until a run succeeds; --failure-pause 0s turns that off");
         } else if was_open && !breaker.is_open() {
             tracing::warn!("the command has succeeded again");
         }

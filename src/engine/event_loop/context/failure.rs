@@ -81,7 +81,7 @@ impl fmt::Display for FullBacklog {
             ),
             None => write!(
                 f,
-                "the group {group:?} has not finished it; start or add workers, raise the limit, or remove the group from keep-for"
+                "the group {group:?} has not finished it; start or add workers that poll every shard, raise the limit, or remove the group from keep-for"
             ),
         }
     }

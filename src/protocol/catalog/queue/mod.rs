@@ -111,7 +111,7 @@ impl QueueSettings {
             ),
             Some(_) if self.keep_for.is_empty() => refuse(
                 "max_backlog_bytes is set without keep_for".into(),
-                "name the groups whose backlog it limits, or set it to 0".into(),
+                "name the groups whose backlog it limits, or set max_backlog_bytes to 0".into(),
             ),
             Some(_) | None => {}
         }
