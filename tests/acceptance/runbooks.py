@@ -282,7 +282,7 @@ def bring_back_dead_letters(blocks):
             for _ in range(5):
                 record = poll()[payload]
                 client.group_nack(*group, record)
-            while not re.search(r"(?m)^billing .* 1$", run_step(find)):
+            while not re.search(r"(?m)^billing .* 1 +0$", run_step(find)):
                 time.sleep(0.1)
             return record.offset
 
@@ -291,7 +291,7 @@ def bring_back_dead_letters(blocks):
         run_step(redrive)
         client.group_ack(*group, poll()[b"good job"].offset)
         run_step(discard.replace("--offset 17", f"--offset {bury(b'bad job')}"))
-    assert re.search(r"(?m)^billing .* 0$", run_step(find))
+    assert re.search(r"(?m)^billing .* 0 +0$", run_step(find))
 
 
 RUNBOOKS = {
