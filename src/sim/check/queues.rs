@@ -117,6 +117,18 @@ impl QueuesWatch {
         (now_us >= since_us + APPLIED_AFTER_US).then_some(settings)
     }
 
+    /// New retry delays may shorten those that are running.
+    fn forget_delays(&mut self, core: CoreAt, shard: usize) {
+        let machines = self.machines.iter_mut();
+        let affected =
+            machines.filter(|((_, at), machine)| at.shard == shard && machine.core == core);
+        for claim in affected.flat_map(|(_, machine)| machine.claims.values_mut()) {
+            if matches!(claim.fate, Fate::Delayed(_)) {
+                claim.fate = Fate::Unknown;
+            }
+        }
+    }
+
     /// The most attempts of a record, and whether a delivery always counts as one.
     pub(super) fn attempts(&self, shard: usize) -> (u32, bool) {
         match self.streams.get(&shard) {
@@ -167,9 +179,14 @@ impl Judge {
             .or_insert(timeout);
         *shortest = timeout.min(*shortest);
         let in_force = &mut self.queues.in_force;
-        let known = in_force.get(&(core, shard));
-        if known.is_none_or(|(known, _)| *known != settings) {
+        let known = in_force.get(&(core, shard)).map(|(known, _)| known);
+        let has_other_delays =
+            known.is_some_and(|known| known.retry_delays != settings.retry_delays);
+        if known != Some(&settings) {
             in_force.insert((core, shard), (settings, now_us));
+        }
+        if has_other_delays {
+            self.queues.forget_delays(core, shard);
         }
     }
 

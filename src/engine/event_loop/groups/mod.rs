@@ -383,7 +383,9 @@ impl Groups {
             };
             running.generation = generation;
             let settings = cx.queue_settings(&key.0);
-            running.machine.configure(cx.settings.groups, settings);
+            running
+                .machine
+                .configure(cx.mono, cx.settings.groups, settings);
             let (base, end) = (cx.oldest(log), cx.readable(log).end());
             if running.machine.is_awaited() {
                 self.drive(cx, &key, |group, now| group.on_bounds(now, base, end));
@@ -468,7 +470,7 @@ fn restore_group(
     let limits = cx.settings.groups;
     let progress = Progress::decode(cursor, &ends);
     let mut machine = Group::resume(limits, cx.mono, restored, progress, base, end);
-    machine.configure(limits, cx.queue_settings(shard));
+    machine.configure(cx.mono, limits, cx.queue_settings(shard));
     if let Some(value) = cursor {
         machine.restore_lost(value);
         machine.restore_claims(cx.mono, wall_ms(cx), value, &ends);

@@ -153,7 +153,7 @@ impl Group {
         for (&offset, delivery) in deliveries {
             let (until, member) = match &delivery.state {
                 DeliveryState::Claimed { until, member } => (until, member.as_ref()),
-                DeliveryState::Delayed { until } => (until, None),
+                DeliveryState::Delayed { until, .. } => (until, None),
                 DeliveryState::Ready | DeliveryState::Taken | DeliveryState::Writing => continue,
             };
             let held = Held {
@@ -204,7 +204,11 @@ impl Group {
 
     fn restored_state(&self, now: MonoTime, held: Held, left: Duration) -> DeliveryState {
         if !held.is_claimed {
-            return DeliveryState::Delayed { until: now + left };
+            // Who chose the delay is not stored. Only a member can have chosen one that is longer than the stream's.
+            return DeliveryState::Delayed {
+                until: now + left,
+                is_by_stream: left <= self.delay_after(held.attempts),
+            };
         }
         let member = (held.member != 0).then(|| Member {
             name: Arc::from(held.member.to_string()),

@@ -34,7 +34,11 @@ pub(super) enum DeliveryState {
     /// Due for redelivery; listed in `Group::ready`.
     Ready,
     /// Due for redelivery at `until`; listed in `Group::due`.
-    Delayed { until: MonoTime },
+    Delayed {
+        until: MonoTime,
+        /// The delay is one of the stream's retry delays, so it is shortened when that setting is.
+        is_by_stream: bool,
+    },
     /// Claimed by a member until `until`; listed in `Group::due`.
     Claimed {
         until: MonoTime,
@@ -403,7 +407,7 @@ impl Group {
         self.unqueue(offset, &old);
         match state {
             DeliveryState::Ready => self.queue_ready(offset),
-            DeliveryState::Delayed { until } | DeliveryState::Claimed { until, .. } => {
+            DeliveryState::Delayed { until, .. } | DeliveryState::Claimed { until, .. } => {
                 self.due.insert((until, offset));
             }
             DeliveryState::Taken | DeliveryState::Writing => {}
@@ -427,7 +431,7 @@ impl Group {
     fn unqueue(&mut self, offset: u64, state: &DeliveryState) {
         match state {
             DeliveryState::Ready => self.ready.remove(offset),
-            DeliveryState::Delayed { until } | DeliveryState::Claimed { until, .. } => {
+            DeliveryState::Delayed { until, .. } | DeliveryState::Claimed { until, .. } => {
                 self.due.remove(&(*until, offset));
                 // Otherwise the next load of the group would bring the claim or delay back from the log.
                 self.cursor.has_progress |= !self.cursor.newest_claims().is_empty();

@@ -7,12 +7,14 @@ use super::machine::{Delivery, DeliveryState, Group};
 use super::progress::stored_lost;
 use super::GroupLimits;
 use crate::catalog::queue::{GroupOrder, QueueSettings};
+use crate::machines::MonoTime;
 
 /// The methods of [`Group`] that are internal. A released type promises its own methods to users, but not those of a
 /// trait that they cannot name.
 pub trait QueueGroup {
-    /// Applies a stream's settings over the broker's `limits`. Claims and delays that have begun keep their ends.
-    fn configure(&mut self, limits: GroupLimits, settings: &QueueSettings);
+    /// Applies a stream's settings over the broker's `limits`. Claims that have begun keep their ends. A record that waits
+    /// for one of the stream's retry delays waits no longer than the new delay from `now` on.
+    fn configure(&mut self, now: MonoTime, limits: GroupLimits, settings: &QueueSettings);
 
     /// Whether a member has polled the group, or it has a stored position. Any request loads a machine, also for a name
     /// that is no group.
@@ -39,14 +41,17 @@ pub trait QueueGroup {
 }
 
 impl QueueGroup for Group {
-    fn configure(&mut self, limits: GroupLimits, settings: &QueueSettings) {
+    fn configure(&mut self, now: MonoTime, limits: GroupLimits, settings: &QueueSettings) {
         self.limits = GroupLimits {
             attempts: settings.max_attempts.unwrap_or(limits.attempts),
             claim: settings.visibility_timeout.unwrap_or(limits.claim),
             ..limits
         };
         self.is_ordered = settings.order == GroupOrder::Shard;
-        self.retry_delays.clone_from(&settings.retry_delays);
+        if self.retry_delays != settings.retry_delays {
+            self.retry_delays.clone_from(&settings.retry_delays);
+            self.shorten_delays(now);
+        }
     }
 
     fn exists(&self) -> bool {
@@ -113,15 +118,37 @@ impl QueueGroup for Group {
 }
 
 impl Group {
-    /// The delay after a nack that names none. The stream's last delay repeats.
+    /// The delay after a nack of this record that names none.
     pub(super) fn retry_delay(&self, offset: u64) -> Duration {
-        let attempts = self
-            .delivery(offset)
-            .map_or(1, |delivery| delivery.attempts);
+        let delivery = self.delivery(offset);
+        self.delay_after(delivery.map_or(1, |delivery| delivery.attempts))
+    }
+
+    /// The stream's delay after so many failed deliveries. Its last delay repeats.
+    pub(super) fn delay_after(&self, attempts: u32) -> Duration {
         let delay = self.retry_delays.get(attempts.saturating_sub(1) as usize);
         delay
             .or(self.retry_delays.last())
             .copied()
             .unwrap_or_default()
+    }
+
+    /// Without this, a delay that was set too long would hold up an ordered group after the operator has corrected it.
+    fn shorten_delays(&mut self, now: MonoTime) {
+        for (old_end, offset) in self.due.clone() {
+            let until = now + self.retry_delay(offset);
+            let state = self.delivery(offset).map(|delivery| &delivery.state);
+            if let Some(&DeliveryState::Delayed { is_by_stream, .. }) = state {
+                if is_by_stream && until < old_end {
+                    self.set_state(
+                        offset,
+                        DeliveryState::Delayed {
+                            until,
+                            is_by_stream,
+                        },
+                    );
+                }
+            }
+        }
     }
 }

@@ -186,6 +186,32 @@ fn the_streams_delays_apply_to_a_nack_without_one_and_the_last_repeats() {
 }
 
 #[test]
+fn lower_retry_delays_shorten_those_that_are_running_but_not_a_members_own() {
+    let with_delay = |seconds| QueueSettings {
+        retry_delays: vec![Duration::from_secs(seconds)],
+        ..QueueSettings::default()
+    };
+    let mut rig = rig_with(2, with_delay(3600));
+    rig.poll(2);
+    rig.nack(0, 1, 0);
+    rig.nack(1, 1, 60);
+    for seconds in [7200, 5] {
+        let settings = with_delay(seconds);
+        rig.group
+            .configure(rig.now, GroupLimits::default(), &settings);
+    }
+    rig.pass(4999);
+    assert!(rig.offsets().is_empty());
+    rig.pass(1);
+    assert_eq!(rig.offsets(), [0]);
+    rig.ack([0]);
+    rig.pass(54_999);
+    assert!(rig.offsets().is_empty());
+    rig.pass(1);
+    assert_eq!(rig.offsets(), [1]);
+}
+
+#[test]
 fn a_failed_first_write_leaves_the_group_free_to_be_evicted() {
     let mut rig = Rig::new(0);
     rig.poll(1);

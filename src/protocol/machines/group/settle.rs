@@ -273,6 +273,7 @@ impl Group {
             true => DeliveryState::Ready,
             false => DeliveryState::Delayed {
                 until: now + delay.min(self.limits.longest_claim),
+                is_by_stream: delay == self.retry_delay(offset),
             },
         };
         self.set_state(offset, state);
@@ -304,8 +305,11 @@ impl Group {
     }
 
     fn put_off(&mut self, now: MonoTime, offset: u64) {
-        let until = now + self.limits.write_retry;
-        self.set_state(offset, DeliveryState::Delayed { until });
+        let state = DeliveryState::Delayed {
+            until: now + self.limits.write_retry,
+            is_by_stream: false,
+        };
+        self.set_state(offset, state);
     }
 
     pub(super) fn write_entry(&mut self, offset: u64, write: EntryWrite) {

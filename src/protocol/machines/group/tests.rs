@@ -48,7 +48,7 @@ impl Rig {
         let (progress, limits) = (Progress::decode(cursor, &ends), GroupLimits::default());
         self.group = Group::resume(limits, self.now, restored, progress, self.base, self.tail);
         let (value, wall_ms) = (cursor.unwrap_or_default(), wall_ms(self.now));
-        self.group.configure(limits, &self.settings);
+        self.group.configure(self.now, limits, &self.settings);
         self.group.restore_lost(value);
         self.group.restore_claims(self.now, wall_ms, value, &ends);
         self.run();
