@@ -117,6 +117,13 @@ async fn every_replica_keeps_what_a_named_group_has_not_finished() {
 
     // A deleted group begins again at the oldest record, so all that is left stays.
     let mut member = GroupClient::connect(&brokers, leader, QUEUE).await;
+    for (group, is_kept) in [("another", false), ("workers", true)] {
+        member.group = group;
+        member.poll(1, 0).await;
+        let line = format!("group delete {QUEUE_PATH} {group} --dry-run");
+        let plan = command(&brokers, leader, &line, "");
+        assert_eq!(plan.contains("keep-for"), is_kept, "{plan}");
+    }
     assert_eq!(member.delete().await, Ok(true));
     assert_kept_from(&brokers, &[1, 2], 4).await;
     member.seek(StartAt::Offset(15), false).await.unwrap();
@@ -176,7 +183,9 @@ async fn a_full_backlog_refuses_publishes_until_the_workers_have_made_room() {
     let (taken, text) = fill(&mut direct).await;
     assert_eq!(taken, 20);
     assert!(
-        text.contains("\"workers\"") && text.contains("add workers"),
+        ["shard 0", "\"workers\"", "add workers"]
+            .iter()
+            .all(|part| text.contains(part)),
         "{text}"
     );
     assert!(fill(&mut forwarded).await.1.ends_with(&text));
@@ -204,6 +213,27 @@ async fn a_full_backlog_refuses_publishes_until_the_workers_have_made_room() {
     eventually("the gauge falls", || {
         brokers.metric(1, "felix_queue_backlog_percent") == 0.0
     });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removing_a_long_retry_delay_lets_an_ordered_group_go_on_also_under_a_new_leader() {
+    let Some(brokers) =
+        start_queue("--keep-for workers --group-order shard --group-retry-delays 12h")
+    else {
+        return;
+    };
+    let (_client, mut publisher) = client(&brokers, 0).await;
+    publish_records(&mut publisher, 0..2).await;
+    let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
+    assert_eq!(member.poll(2, 0).await, [(0, 1), (1, 1)]);
+    member.nack(0, 1).await.unwrap();
+    let operator = Operator::of(&brokers);
+    operator.change(&format!("move {QUEUE_PATH}/0 --leader {}", node(1)));
+
+    let mut member = GroupClient::connect(&brokers, 1, QUEUE).await;
+    assert_eq!(member.poll(2, 200).await, []);
+    operator.change(&format!("set {QUEUE_PATH} --group-retry-delays="));
+    assert_eq!(member.poll(2, 20_000).await, [(0, 2)]);
 }
 
 const JOBS_PATH: &str = "stream/t1/default/jobs";

@@ -16,7 +16,9 @@ use super::client::{each, lookup_error};
 use super::clock::PositionOrAge;
 use super::letters::{Change, Chosen};
 use super::target::{Consent, Output, Target};
+use super::worker::ask_defaults;
 use super::{CommandError, Result};
+use crate::manage::listing;
 use crate::status::table;
 
 pub(super) const HELP: &str = "Examples:\n  \
@@ -355,9 +357,31 @@ impl Named {
             );
             Ok(client.call::<GroupDeleted>(shard, &request).await?)
         });
-        consent
-            .run(&self.change("delete"), (&COLUMNS, &rows), "yes", delete)
-            .await
+        let change = self.change("delete");
+        let warnings = Vec::from_iter(self.warning_of_kept(client).await);
+        let (mut json, text) = consent
+            .run(
+                &listing(&change, &warnings),
+                (&COLUMNS, &rows),
+                "yes",
+                delete,
+            )
+            .await?;
+        json["change"] = change.into();
+        json["warnings"] = warnings.into();
+        Ok((json, text))
+    }
+
+    /// Deleting a group of `keep_for` does the opposite of what an operator may want: it frees no record. A broker that
+    /// does not say whether the stream names the group is no reason to refuse the deletion.
+    async fn warning_of_kept(&self, client: &Client) -> Option<String> {
+        let shard = self.target.shard.unwrap_or(0);
+        let defaults = ask_defaults(client, &self.group, shard).await.ok()?;
+        defaults.kept.then(|| {
+            "the stream's keep-for names this group, so the stream will keep all its records for it, and its next \
+             poll will begin at the oldest record. To free the records, remove the group with `cluster set --keep-for`"
+                .to_owned()
+        })
     }
 
     pub(super) fn change(&self, verb: &str) -> String {

@@ -30,6 +30,7 @@ use futures_util::{stream, StreamExt};
 use super::consume::Consume;
 use super::{signals, CommandError, Result};
 use claims::{Claims, Outcome};
+pub(super) use queue::ask_defaults;
 use shared::Shared;
 use sink::Sink;
 

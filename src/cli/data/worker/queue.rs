@@ -13,7 +13,7 @@ use super::claims::{Finished, Outcome, Retry};
 use super::Worker;
 
 /// The settings of the group. A broker before 0.7.0 has none but the duration of a claim.
-pub(super) async fn ask_defaults(
+pub(in crate::data) async fn ask_defaults(
     client: &Client,
     group: &str,
     shard: u32,

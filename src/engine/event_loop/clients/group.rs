@@ -213,6 +213,7 @@ impl<H: Host> Stream<'_, H> {
             view.max_attempts = queue.max_attempts.or(Some(limits.attempts));
             view.retry_delays_ms = queue.retry_delays.iter().copied().map(millis).collect();
             view.ordered = queue.order == GroupOrder::Shard;
+            view.kept = queue.keep_for.contains(query.group.as_str());
         }
         self.answer_later(&view);
         Ok(())

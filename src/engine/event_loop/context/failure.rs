@@ -53,12 +53,14 @@ pub enum Failure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FullBacklog {
     group: &'static String,
-    /// The group's first unfinished record, if that is a dead letter.
-    dead_letter: Option<u64>,
+    shard: u32,
+    /// The group's first unfinished record.
+    offset: u64,
+    is_dead_letter: bool,
 }
 
 impl FullBacklog {
-    pub(crate) fn new(group: &str, dead_letter: Option<u64>) -> Self {
+    pub(crate) fn new(group: &str, shard: u32, offset: u64, is_dead_letter: bool) -> Self {
         // A failure is copied and crosses cores, so it cannot own the name. Only the catalog names these groups.
         static NAMES: Mutex<BTreeSet<&'static String>> = Mutex::new(BTreeSet::new());
         let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
@@ -66,23 +68,37 @@ impl FullBacklog {
         let known = names.get(&shown).copied();
         let group = known.unwrap_or_else(|| Box::leak(Box::new(shown)));
         names.insert(group);
-        Self { group, dead_letter }
+        Self {
+            group,
+            shard,
+            offset,
+            is_dead_letter,
+        }
     }
 }
 
 impl fmt::Display for FullBacklog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let group = self.group;
-        f.write_str("the shard's backlog has reached max-backlog-bytes, because ")?;
-        match self.dead_letter {
-            Some(offset) => write!(
+        let Self {
+            group,
+            shard,
+            offset,
+            ..
+        } = self;
+        write!(
+            f,
+            "the backlog of shard {shard} has reached max-backlog-bytes, because "
+        )?;
+        if self.is_dead_letter {
+            write!(
                 f,
                 "the group {group:?} has a dead letter at offset {offset}; redrive or discard it, or raise the limit"
-            ),
-            None => write!(
+            )
+        } else {
+            write!(
                 f,
-                "the group {group:?} has not finished it; start or add workers that poll every shard, raise the limit, or remove the group from keep-for"
-            ),
+                "the group {group:?} has not finished offset {offset}; start or add workers that poll every shard, raise the limit, or remove the group from keep-for"
+            )
         }
     }
 }

@@ -169,8 +169,8 @@ impl Groups {
         let full = *kept.refusal.get_or_insert_with(|| {
             let first = &kept.first;
             let group = kept.groups.iter().nth(first.group);
-            let dead_letter = first.is_dead_letter.then_some(first.offset);
-            FullBacklog::new(group.map_or("", String::as_str), dead_letter)
+            let group = group.map_or("", String::as_str);
+            FullBacklog::new(group, shard.shard, first.offset, first.is_dead_letter)
         });
         let health = cx.state.metrics().health(cx.index.into());
         health.queue_refused_batches.inc();

@@ -312,6 +312,7 @@ message! {
         max_attempts?: u32,
         retry_delays_ms~: Vec<u64>,
         ordered~: bool,
+        kept~: bool,
         request_id: u64,
     }
 }
@@ -323,6 +324,7 @@ impl GroupDefaultsView {
             max_attempts: None,
             retry_delays_ms: Vec::new(),
             ordered: false,
+            kept: false,
             request_id,
         }
     }
