@@ -120,11 +120,10 @@ async fn every_replica_keeps_what_a_named_group_has_not_finished() {
     for (group, is_kept) in [("another", false), ("workers", true)] {
         member.group = group;
         member.poll(1, 0).await;
-        let line = format!("group delete {QUEUE_PATH} {group} --dry-run");
-        let plan = command(&brokers, leader, &line, "");
-        assert_eq!(plan.contains("keep-for"), is_kept, "{plan}");
+        let line = format!("group delete {QUEUE_PATH} {group} --yes");
+        let output = command(&brokers, leader, &line, "");
+        assert_eq!(output.contains("keep-for"), is_kept, "{output}");
     }
-    assert_eq!(member.delete().await, Ok(true));
     assert_kept_from(&brokers, &[1, 2], 4).await;
     member.seek(StartAt::Offset(15), false).await.unwrap();
     assert_kept_from(&brokers, &[1, 2], 15).await;

@@ -188,7 +188,7 @@ impl Groups {
     fn serve(
         &mut self,
         cx: &mut Leading<impl Host>,
-        caches: &Caches,
+        caches: &mut Caches,
         log: LogRef,
         request: GroupRequest,
     ) {
@@ -205,6 +205,14 @@ impl Groups {
             if *op == GroupOp::Delete {
                 self.prepare_deletion(cx, &key, log);
             }
+        }
+        if is_poll
+            || matches!(
+                request.op,
+                GroupWork::Wait(_) | GroupWork::Op(GroupOp::Seek { .. })
+            )
+        {
+            self.inherit_loss(cx, caches, &key, log);
         }
         let number = self.requests.insert(ticket);
         if is_poll {
@@ -227,13 +235,26 @@ impl Groups {
             is_unstored = group.lacks_stored_position();
         });
         if is_unstored {
-            self.inherit_loss(&key, log);
             self.store_first_position(cx, caches, &key);
         }
     }
 
-    /// Gives a group the count of the records that it had lost before its first poll.
-    fn inherit_loss(&mut self, key: &GroupKey, log: LogRef) {
+    /// Gives a group that is about to get its first position in a shard the count of the records that it has lost there.
+    fn inherit_loss(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        caches: &mut Caches,
+        key: &GroupKey,
+        log: LogRef,
+    ) {
+        if self
+            .get_mut(key)
+            .is_none_or(|running| running.machine.exists())
+        {
+            return;
+        }
+        // The sweep may not have seen the latest trim yet.
+        self.count_losses(cx, caches, &key.0, log);
         let records = self.losses.take_unread(log, &key.1);
         if let Some(running) = self.get_mut(key) {
             running.machine.add_lost(records);

@@ -500,7 +500,12 @@ impl Group {
             self.skipped += base - self.next - finished;
             self.next = base;
         }
-        self.advance();
+        if self.exists() || self.cursor.writing.is_some() || self.cursor.is_dirty {
+            self.advance();
+        } else {
+            // Any request loads a machine. A stored position would make a group of a name that was only described.
+            self.position = self.lowest_open();
+        }
     }
 
     /// Moves the newly skipped offsets (`self.skipped` less its earlier value, `before`) to `after_gap`, so that the

@@ -126,13 +126,15 @@ fn a_dead_letter_lets_the_shard_go_on_and_a_redriven_record_waits_for_the_batch(
 
 #[test]
 fn a_redriven_record_keeps_its_place_after_a_restart() {
-    let mut rig = Rig::new(3);
-    rig.poll(3);
-    rig.ask(GroupOp::DeadLetter { offset: 1 });
-    rig.ask(GroupOp::Redrive { offset: 1 });
-    rig.settings.order = GroupOrder::Shard;
-    rig.restart();
-    assert_eq!(rig.offsets(), [0, 1, 2]);
+    let mut rig = ordered(3);
+    let restored = Restored {
+        entries: [(1, DeadEntry::Redriven)].into(),
+        ..Restored::default()
+    };
+    let limits = GroupLimits::default();
+    rig.group = Group::new(limits, rig.now, restored, 0, 3);
+    rig.group.configure(rig.now, limits, &rig.settings);
+    assert_eq!(rig.poll(1), [(0, 1, 0)]);
 }
 
 #[test]
@@ -263,4 +265,18 @@ fn lost_records_are_counted_once_over_restarts_and_until_the_group_is_deleted() 
 
     rig.ask(GroupOp::Delete);
     assert_eq!(rig.group.lost_below(40), 0);
+}
+
+#[test]
+fn a_trim_makes_no_group_of_a_name_that_was_only_described_or_is_deleted() {
+    let mut rig = Rig::new(100);
+    for base in [20, 40] {
+        rig.ask(GroupOp::Describe);
+        rig.base = base;
+        rig.ask(GroupOp::Describe);
+        rig.pass(2000);
+        assert!(!rig.group.exists() && rig.cursor.is_none());
+        assert_eq!(rig.poll(1)[0].0, base);
+        rig.ask(GroupOp::Delete);
+    }
 }
