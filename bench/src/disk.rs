@@ -217,7 +217,7 @@ impl Drop for WriteRing {
     fn drop(&mut self) {
         while self.in_kernel > 0 {
             if self.wait().is_err() {
-                // The kernel may still read the buffers: keep them for ever rather than free them.
+                // The kernel may still read the buffers: keep them forever rather than free them.
                 std::mem::forget(std::mem::take(&mut self.slots));
                 return;
             }

@@ -56,7 +56,7 @@ impl Drop for RingOnDrop {
 pub struct InboxSender<T> {
     queue: Sender<T>,
     // Declared after the queue, so that it is dropped after it. If woken earlier, the receiver could find the queue
-    // still open and go back to sleep for ever.
+    // still open and go back to sleep forever.
     shared: RingOnDrop,
 }
 

@@ -242,7 +242,7 @@ impl Client {
         }
     }
 
-    /// Any broker names the leader. A random one, since some may be cut off and name an old leader for ever.
+    /// Any broker names the leader. A random one, since some may be cut off and name an old leader forever.
     fn other_than(&self, addr: String) -> String {
         use rand::seq::IteratorRandom;
         let other = self

@@ -13,7 +13,7 @@ use crate::time::MonoTime;
 /// A longer gap between two samples counts as this long: the process was paused, which says nothing about the disk.
 const LONGEST_GAP: Duration = Duration::from_millis(500);
 /// How long a disk stays slow after its first, second, third and any further stall, in multiples of the limit. The time
-/// grows so that disks which stall in turn do not pass their shards around for ever.
+/// grows so that disks which stall in turn do not pass their shards around forever.
 const PROBATIONS: [u32; 4] = [1, 3, 9, 27];
 /// Stalls are forgotten after this long without a slow write, in multiples of the limit.
 const FORGOTTEN_AFTER: u32 = 120;

@@ -276,7 +276,7 @@ pub(super) async fn run(
         };
         let (barrier, begun) = (Rc::clone(&barrier), Rc::clone(&begun));
         workers.push(spawn_local(async move {
-            // A worker that has failed must reach the barrier too, or the others would wait for ever.
+            // A worker that has failed must reach the barrier too, or the others would wait forever.
             let filled = worker.fill(&mut session).await;
             barrier.wait().await;
             filled?;

@@ -41,7 +41,7 @@ impl Alarm {
     }
 
     /// Ready, and unset, when the deadline has passed; otherwise registers the task.
-    /// Pending for ever while no deadline is set.
+    /// Pending forever while no deadline is set.
     pub fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.armed = None;
         let Some(deadline) = self.deadline else {

@@ -71,7 +71,7 @@ impl ReadReady {
     ///
     /// # Errors
     /// When the descriptor cannot be duplicated, or is not a datagram socket: a stream socket whose peer
-    /// has closed is readable for ever.
+    /// has closed is readable forever.
     pub fn new(fd: impl AsFd) -> io::Result<Self> {
         let owned = fd.as_fd().try_clone_to_owned()?;
         require_datagram_socket(&owned)?;

@@ -1,4 +1,4 @@
-//! An executor that loses its CPU for a time slice at the wrong moment must not sleep for ever.
+//! An executor that loses its CPU for a time slice at the wrong moment must not sleep forever.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;

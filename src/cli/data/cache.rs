@@ -36,7 +36,7 @@ pub(crate) enum Cache {
         /// [default: all of standard input]
         #[arg(index = 3)]
         value: Option<OsString>,
-        /// How long the value lasts [default: for ever]
+        /// How long the value lasts [default: forever]
         #[arg(long, value_name = "TIME", value_parser = crate::manage::seconds)]
         ttl: Option<u64>,
         #[command(flatten)]

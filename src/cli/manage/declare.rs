@@ -130,7 +130,7 @@ struct Sharding {
     /// Bytes that each shard of a stream keeps at least; 0 is no limit
     #[arg(long, value_name = "BYTES", value_parser = size_up_to::<MAX_RETENTION_BYTES>)]
     retention_bytes: Option<u64>,
-    /// How long a stream keeps records at least; 0s is for ever
+    /// How long a stream keeps records at least; 0s is forever
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     retention_age: Option<u64>,
     #[command(flatten)]

@@ -82,7 +82,7 @@ pub struct CoreSettings {
     pub retention_grace: Duration,
     /// The age at which a segment is rewritten with its records sorted by log; `None` is never.
     pub regroup_after: Option<Duration>,
-    /// With a catalog file: how long a replica is kept after the catalog has taken it away; `None` is for ever.
+    /// With a catalog file: how long a replica is kept after the catalog has taken it away; `None` is forever.
     pub delete_unassigned_after: Option<Duration>,
     /// How long records may wait before they go to a follower that no commit waits for.
     pub replica_linger: Duration,

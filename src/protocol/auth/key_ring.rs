@@ -25,7 +25,7 @@ const LONGEST_RETRY: Duration = Duration::from_secs(300);
 const COOL_DOWN: Duration = Duration::from_secs(10);
 /// Over all sources, tokens cause so many fetches at once, and then one a second.
 const BURST: u64 = 5;
-/// A key may have been withdrawn while its source cannot be reached, so it is not used for ever.
+/// A key may have been withdrawn while its source cannot be reached, so it is not used forever.
 const MAX_AGE_S: u64 = 24 * 3600;
 /// Keys that have not been renewed for this long need attention. A shorter outage of an issuer harms nobody.
 const AGEING_S: u64 = 3600;

@@ -139,7 +139,7 @@ fn read_age(text: Located<&str>, faults: &mut Faults) -> Option<Duration> {
         faults.at(
             text.line,
             format!("retention_age is {:?}", text.value),
-            format!("use a whole number with its unit, s, m, h or d, up to {days}d: \"7d\"; \"0s\" keeps records for ever"),
+            format!("use a whole number with its unit, s, m, h or d, up to {days}d: \"7d\"; \"0s\" keeps records forever"),
         );
     }
     age.map(Duration::from_secs)

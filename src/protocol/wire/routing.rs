@@ -1,7 +1,7 @@
 //! Which shard a key belongs to.
 //!
 //! A pure function of the key's bytes, the shard count and the stream's mapping. Every broker and
-//! every version must agree on it for ever: a record routed elsewhere lands in the wrong log and
+//! every version must agree on it forever: a record routed elsewhere lands in the wrong log and
 //! nothing downstream notices.
 
 named_enum! {

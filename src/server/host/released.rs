@@ -57,7 +57,7 @@ pub struct Launch {
     pub groups: GroupLimits,
     /// See [`Storage::regroup_after`].
     pub regroup_after: Option<Duration>,
-    /// With a catalog file: how long a replica is kept after the catalog has taken it away; `None` is for ever.
+    /// With a catalog file: how long a replica is kept after the catalog has taken it away; `None` is forever.
     pub delete_unassigned_after: Option<Duration>,
     /// Told once whether the core has opened its storage and sockets.
     pub ready: Sender<Result<(), String>>,

@@ -14,7 +14,7 @@ const LOADED_PACKETS: u64 = 20;
 const RECENT_PERIOD: Duration = Duration::from_secs(15);
 
 /// The shortest recent round trip of a connection. quinn's own minimum never rises, so with it a route that has become
-/// longer would look like a queue for ever.
+/// longer would look like a queue forever.
 #[derive(Debug, Clone, Copy)]
 struct ShortestRtt {
     period_began: Instant,

@@ -138,7 +138,7 @@ fn a_successor_that_never_ends_its_load_takes_over(world: &mut World) {
     assert!(!world.within(55_000, |world| world.leader(CACHE) != 0));
     world.get_value("missing");
     let has_moved = world.within(10_000, |world| world.leader(CACHE) != 0);
-    assert!(has_moved, "I94: a load holds a drain for ever");
+    assert!(has_moved, "I94: a load holds a drain forever");
 }
 
 /// The first read shows that the keys do not fit, and the hand-over waits for no second one.

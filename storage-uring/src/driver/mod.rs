@@ -350,7 +350,7 @@ impl Storage {
         self.machine_mut().regroup_after(delay_us);
     }
 
-    /// Sets how long records of a log are kept. The default is for ever.
+    /// Sets how long records of a log are kept. The default is forever.
     pub fn set_retention(&self, log: LogRef, retention: Retention) {
         self.machine_mut().set_retention(log, retention);
     }

@@ -235,7 +235,7 @@ impl Drop for Ring {
         self.backlog.clear();
         while self.in_kernel > 0 {
             if let Err(error) = self.submit(None).and_then(|()| self.queue.block()) {
-                // The kernel may still write to the buffers: keep them for ever rather than free them.
+                // The kernel may still write to the buffers: keep them forever rather than free them.
                 tracing::error!(%error, "cannot wait for pending io_uring operations; their buffers are leaked");
                 std::mem::forget(std::mem::take(&mut self.ops));
                 return;

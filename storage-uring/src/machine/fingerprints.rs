@@ -13,7 +13,7 @@ impl CommitMachine {
     }
 
     /// Makes the core keep fingerprints from its next segment on, at the latest. Call it when a log gets a retention
-    /// limit, or a file is released. Until then the core may keep all its files for ever, and spares itself the hashing.
+    /// limit, or a file is released. Until then the core may keep all its files forever, and spares itself the hashing.
     pub(crate) fn expect_reuse(&mut self) {
         self.expects_reuse = true;
     }

@@ -27,7 +27,7 @@ use crate::usage::LogUse;
 /// A segment is rewritten when its needed data takes at most this fraction of its file. With a half, disk use stays
 /// below twice the needed data, and each byte copied frees at least one.
 const KEPT_SHARE: (u64, u64) = (1, 2);
-/// Replaces `KEPT_SHARE` for a segment with data of a deleted log. That data could otherwise stay for ever, if the
+/// Replaces `KEPT_SHARE` for a segment with data of a deleted log. That data could otherwise stay forever, if the
 /// segment's other logs are never trimmed. On a nearly full disk the higher `KEPT_SHARE_IN_NEED` applies instead, so
 /// that even a small deletion frees space.
 const KEPT_SHARE_AFTER_DELETION: (u64, u64) = (2, 3);

@@ -601,7 +601,7 @@ pub(crate) fn count_held(table: &mut SegmentTable, logs: &mut Logs) {
     for (seq, segment) in table.iter() {
         for (at, entry) in segment.logs.iter().enumerate() {
             match logs.get_mut(&entry.log) {
-                // The event that truncated the log is gone, and must not keep the segment for ever.
+                // The event that truncated the log is gone, and must not keep the segment forever.
                 Some((_, seed)) if entry.end > seed.tail && seed.damage.is_none() => {
                     truncated.push((seq, at, seed.tail))
                 }

@@ -185,7 +185,7 @@ fn sizes_and_times_have_units_wherever_they_are_given() {
             "stall-ms = 1500 ",
         ],
     );
-    // 500 ms must be refused: rounded down to 0 seconds, it would mean "keep for ever".
+    // 500 ms must be refused: rounded down to 0 seconds, it would mean "keep forever".
     site.set("retention-age-s", "500ms");
     assert_has(&site.only_fault(), &["500ms", "whole number"]);
 }

@@ -105,7 +105,7 @@ impl Session {
     }
 }
 
-/// Puts, publishes to `BULK` and consumes through one broker for ever. Sends the key of each acknowledged put.
+/// Puts, publishes to `BULK` and consumes through one broker forever. Sends the key of each acknowledged put.
 pub async fn keep_working(way: Way, node: usize, acked: Sender<String>) {
     for number in 0..u64::MAX {
         let round = async {

@@ -175,7 +175,7 @@ impl Restore<'_> {
             && self.args.retention_age.is_none()
         {
             plan.findings.print_warnings();
-            return Err(CommandError::usage(format!("retention would at once trim all {} records; say how long to keep them with --retention-age, where 0s is for ever\n{UNCHANGED}", total.events)));
+            return Err(CommandError::usage(format!("retention would at once trim all {} records; say how long to keep them with --retention-age, where 0s is forever\n{UNCHANGED}", total.events)));
         }
         Ok(())
     }

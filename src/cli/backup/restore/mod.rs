@@ -59,7 +59,7 @@ pub(super) struct RestoreArgs {
     /// Replicas of each shard [default: as saved]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=MAX_REPLICAS as i64))]
     replicas: Option<u16>,
-    /// How long the restored streams keep records; 0s is for ever [default: as saved]
+    /// How long the restored streams keep records; 0s is forever [default: as saved]
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     retention_age: Option<u64>,
     /// What each of their shards keeps; 0 is no limit [default: as saved]

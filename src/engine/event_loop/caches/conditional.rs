@@ -1,7 +1,7 @@
 //! Makes the check and the write of a conditional request one step.
 //!
 //! A condition is judged by what is durable, so the request waits while a write to its key is in flight.
-//! Later writes to the key wait behind it, or it might wait for ever.
+//! Later writes to the key wait behind it, or it might wait forever.
 //!
 //! Bound: each request that waits is one of those that its client stream or peer may have unanswered.
 

@@ -81,7 +81,7 @@ impl EventMemory {
             || share.reserved > 0 && share.reserved >= bytes
             || cx.pump.conn_queued_bytes(conn) < CONNECTION_QUEUED_BYTES
                 && (bytes <= SMALL_BYTES || self.bytes.has_room(share.tenant, cap));
-        // Clients that do not read may hold the tenant's memory for ever.
+        // Clients that do not read may hold the tenant's memory forever.
         if !fits && cx.pump.conn_queued_bytes(conn) == 0 && self.over_limit.insert(conn) {
             share.over_limit = Some(conn);
             self.reserve(share, bytes);

@@ -443,7 +443,7 @@ pub(super) fn send(
                 &cx.metrics,
                 format_args!("an answer to a client cannot be encoded: {error}"),
             );
-            // The client would wait for ever. An error means that the stream is gone already.
+            // The client would wait forever. An error means that the stream is gone already.
             let _ = cx.pump.finish(id.0, id.1);
         }
     }

@@ -1,6 +1,6 @@
 //! Generation-checked slots for work that waits on something asynchronous.
 //!
-//! A token names one piece of waiting work for ever: a slot that is reused gets a new generation,
+//! A token names one piece of waiting work forever: a slot that is reused gets a new generation,
 //! so a completion that arrives late (after a timeout or a lost connection) finds nothing instead
 //! of somebody else's work.
 

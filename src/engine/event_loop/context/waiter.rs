@@ -50,7 +50,7 @@ pub(crate) enum Waiter {
 }
 
 impl Waiter {
-    /// A read may wait for ever, and is never refused as overload: its reader was admitted before.
+    /// A read may wait forever, and is never refused as overload: its reader was admitted before.
     pub(super) fn is_read(&self) -> bool {
         matches!(
             self,

@@ -26,7 +26,7 @@ use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
 
 /// A piece is appended after this long even if much is queued for the disk, so that many small appends cannot
-/// keep a large one waiting for ever.
+/// keep a large one waiting forever.
 const LONGEST_WAIT: Duration = Duration::from_millis(5);
 
 /// A batch that waits for its turn, or for its next piece.

@@ -52,7 +52,7 @@ impl<G: ReportGate> ShardLeader<G> {
             .map_or(now, |set| now + set.spec.lease / 2);
         let mut asks = false;
         for place in 0..self.spec.followers.len() {
-            // A batch renews the lease too. It would wait behind a status, and for ever where an answer takes half a
+            // A batch renews the lease too. It would wait behind a status, and forever where an answer takes half a
             // lease, since the next status is due as soon as one is answered.
             let (main, cursor) = (&self.logs[0], &self.logs[0].cursors[place]);
             let has_batch =
