@@ -33,7 +33,7 @@ struct Held {
     is_claimed: bool,
     /// From `Claims::saved_ms` until it ends.
     left_ms: u64,
-    /// See [`digest`]; 0 if the member has no name.
+    /// Of a claim: see [`digest`]; 0 if the member has no name. Of a delay: 1 if it is one of the stream's, or else 0.
     member: u32,
 }
 
@@ -152,15 +152,20 @@ impl Group {
         let mut runs = Vec::<Run>::new();
         for (&offset, delivery) in deliveries {
             let (until, member) = match &delivery.state {
-                DeliveryState::Claimed { until, member } => (until, member.as_ref()),
-                DeliveryState::Delayed { until, .. } => (until, None),
+                DeliveryState::Claimed { until, member } => {
+                    (until, member.as_ref().map_or(0, digest))
+                }
+                DeliveryState::Delayed {
+                    until,
+                    is_by_stream,
+                } => (until, u32::from(*is_by_stream)),
                 DeliveryState::Ready | DeliveryState::Taken | DeliveryState::Writing => continue,
             };
             let held = Held {
                 attempts: delivery.attempts,
                 is_claimed: matches!(delivery.state, DeliveryState::Claimed { .. }),
                 left_ms: until.since(since.mono).as_millis() as u64,
-                member: member.map_or(0, digest),
+                member,
             };
             match runs.last_mut() {
                 Some(run) if run.offsets.end == offset && run.held == held => run.offsets.end += 1,
@@ -204,10 +209,16 @@ impl Group {
 
     fn restored_state(&self, now: MonoTime, held: Held, left: Duration) -> DeliveryState {
         if !held.is_claimed {
-            // Who chose the delay is not stored. Only a member can have chosen one that is longer than the stream's.
+            let is_by_stream = held.member != 0;
+            // The stream's delays may have been lowered since this one was stored.
+            let left = if is_by_stream {
+                left.min(self.delay_after(held.attempts))
+            } else {
+                left
+            };
             return DeliveryState::Delayed {
                 until: now + left,
-                is_by_stream: left <= self.delay_after(held.attempts),
+                is_by_stream,
             };
         }
         let member = (held.member != 0).then(|| Member {

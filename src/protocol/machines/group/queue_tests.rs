@@ -214,6 +214,21 @@ fn lower_retry_delays_shorten_those_that_are_running_but_not_a_members_own() {
 }
 
 #[test]
+fn a_delay_that_is_lowered_while_no_leader_has_the_group_in_memory_is_shortened_too() {
+    let settings = QueueSettings {
+        retry_delays: vec![Duration::from_secs(3600)],
+        ..QueueSettings::default()
+    };
+    let mut rig = rig_with(2, settings);
+    rig.poll(2);
+    rig.nack(0, 1, 0);
+    rig.nack(1, 1, 60);
+    rig.settings = QueueSettings::default();
+    rig.hand_over(500);
+    assert_eq!(rig.offsets(), [0]);
+}
+
+#[test]
 fn a_failed_first_write_leaves_the_group_free_to_be_evicted() {
     let mut rig = Rig::new(0);
     rig.poll(1);
