@@ -35,12 +35,14 @@ fn command(brokers: &Brokers, node: usize, line: &str, input: &str) -> String {
     let file = brokers.cluster.dir().join("input");
     std::fs::write(&file, input).unwrap();
     let address = brokers.cluster.node(node).client_addr().to_string();
+    let actions = ["stream.publish:*", "stream.subscribe:*", "stream.manage:*"];
+    let token = brokers.token_of(|request| request.perms = actions.map(String::from).into());
     let mut command = felix(&Vec::from_iter(line.split(' ')));
     command
         .env("FELIX_BROKERS", address)
         .env("FELIX_CA_FILE", brokers.cluster.ca())
         .env("FELIX_SERVER_NAME", "localhost")
-        .env("FELIX_AUTH_TOKEN", brokers.token())
+        .env("FELIX_AUTH_TOKEN", token)
         .stdin(std::fs::File::open(file).unwrap());
     let ran = run(&mut command, PATIENCE);
     assert_eq!(ran.code(), 0, "{line}: {}", ran.text());
@@ -343,4 +345,19 @@ async fn records_that_retention_takes_from_a_group_are_counted_in_all_its_shards
         brokers.start_node(node);
     }
     assert_eq!(describe(&brokers, "lost"), lost);
+}
+
+/// The other broker hears of the group only some seconds after its start, and a trim does not wait for that.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_loss_right_after_a_restart_is_counted_in_a_shard_that_was_never_polled() {
+    let mut brokers = start_two_shards(&[]);
+    let mut member = GroupClient::connect(&brokers, 0, "jobs").await;
+    assert!(member.poll(1, 0).await.is_empty());
+    publish_jobs(&brokers, 100);
+    let lag = describe(&brokers, "lag")[1];
+    brokers.stop(1);
+    brokers.start_node(1);
+    let trim = format!("trim {JOBS_PATH} --shard 1 --all --yes");
+    command(&brokers, 0, &trim, "");
+    brokers.wait_metric(1, "felix_group_lost_records_total", lag);
 }

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use felix_uring_protocol::ids::{ShardId, ESCAPED};
-use felix_uring_protocol::machines::group::names::GroupNames;
+use felix_uring_protocol::machines::group::names::{GroupNames, Sighting};
 use percent_encoding::utf8_percent_encode;
 
 use super::state::lock;
@@ -17,8 +17,10 @@ use super::SharedState;
 
 /// Between two reports of a core's groups, and between two lists that a broker sends to the others.
 pub(crate) const REPORT_PERIOD: Duration = Duration::from_secs(5);
-/// How long the list of a broker that has fallen silent counts. By then its shards have new leaders.
-const PEER_NAMES_LAST: Duration = Duration::from_secs(30);
+/// How long a sighting counts without a newer one. If a shard changes its leader, the new one reports it within that time.
+const SIGHTING_LASTS: Duration = Duration::from_secs(30);
+/// The most sightings that a broker keeps. Further groups lag only in the shards that they have polled.
+const MAX_SIGHTINGS: usize = 1 << 18;
 /// The most groups that a scrape names, and the most bytes of their labels. Each group has two series.
 const MAX_NAMED_GROUPS: usize = 1000;
 const MAX_LABEL_BYTES: usize = 256 << 10;
@@ -47,19 +49,39 @@ pub(crate) struct CoreGroups {
     pub named_streams: Vec<Arc<ShardId>>,
 }
 
+#[derive(Debug)]
+struct Known {
+    sighting: Sighting,
+    until: Instant,
+    /// The shard of this broker that has deleted the group.
+    deleted_in: Option<Arc<ShardId>>,
+}
+
 #[derive(Debug, Default)]
 struct Reports {
     cores: BTreeMap<u16, Arc<CoreGroups>>,
-    peers: BTreeMap<Arc<str>, (Instant, GroupNames)>,
+    /// The latest sighting of each group by any core or broker, by the key of its stream.
+    known: BTreeMap<u64, BTreeMap<Arc<str>, Known>>,
+    known_count: usize,
 }
 
 impl Reports {
-    /// The groups of a stream, as each core and each other broker has reported them.
-    fn lists(&self, stream: u64, now: Instant) -> impl Iterator<Item = &BTreeSet<Arc<str>>> {
-        let own = self.cores.values().map(|core| &core.names);
-        let peers = self.peers.values().filter(move |(until, _)| now < *until);
-        let lists = own.chain(peers.map(|(_, names)| names));
-        lists.filter_map(move |names| names.get(&stream))
+    fn note(&mut self, stream: u64, name: &Arc<str>, new: Known) {
+        match self
+            .known
+            .get_mut(&stream)
+            .and_then(|groups| groups.get_mut(name))
+        {
+            Some(known) if known.sighting < new.sighting => *known = new,
+            None if self.known_count < MAX_SIGHTINGS => {
+                self.known
+                    .entry(stream)
+                    .or_default()
+                    .insert(Arc::clone(name), new);
+                self.known_count += 1;
+            }
+            Some(_) | None => {}
+        }
     }
 }
 
@@ -67,33 +89,88 @@ impl Reports {
 pub(crate) struct GroupDirectory(Mutex<Reports>);
 
 impl GroupDirectory {
-    pub(crate) fn publish(&self, core: u16, groups: CoreGroups) {
+    pub(crate) fn publish(&self, core: u16, groups: CoreGroups, now: Instant) {
+        self.note_names(&groups.names, now);
         let earlier = lock(&self.0).cores.insert(core, Arc::new(groups));
         // It may be large, so it is freed outside the lock.
         drop(earlier);
     }
 
-    pub(crate) fn on_peer_names(&self, peer: Arc<str>, names: GroupNames, now: Instant) {
-        let peers = &mut lock(&self.0).peers;
-        peers.retain(|_, (until, _)| now < *until);
-        peers.insert(peer, (now + PEER_NAMES_LAST, names));
+    /// Takes the list of a core or of another broker.
+    pub(crate) fn note_names(&self, names: &GroupNames, now: Instant) {
+        for (stream, groups) in names {
+            let mut reports = lock(&self.0);
+            for (name, &sighting) in groups {
+                let known = Known {
+                    sighting,
+                    until: now + SIGHTING_LASTS,
+                    deleted_in: None,
+                };
+                reports.note(*stream, name, known);
+            }
+        }
+    }
+
+    /// Keeps earlier sightings of a deleted group from bringing it back as one that has yet to poll the stream.
+    pub(crate) fn note_deletion(
+        &self,
+        stream: u64,
+        (shard, name): &(Arc<ShardId>, Arc<str>),
+        at_ms: u64,
+        now: Instant,
+    ) {
+        let known = Known {
+            sighting: Sighting {
+                at_ms,
+                is_deleted: true,
+            },
+            until: now + SIGHTING_LASTS,
+            deleted_in: Some(Arc::clone(shard)),
+        };
+        lock(&self.0).note(stream, name, known);
+    }
+
+    /// Call it once in a [`REPORT_PERIOD`].
+    pub(crate) fn forget_old(&self, now: Instant) {
+        let mut reports = lock(&self.0);
+        reports.known.retain(|_, groups| {
+            groups.retain(|_, known| now < known.until);
+            !groups.is_empty()
+        });
+        reports.known_count = reports.known.values().map(BTreeMap::len).sum();
     }
 
     /// The groups that any shard of the stream with this key has.
-    pub(crate) fn names_of(&self, stream: u64, now: Instant) -> BTreeSet<Arc<str>> {
+    pub(crate) fn names_of(&self, stream: u64) -> BTreeSet<Arc<str>> {
         let reports = lock(&self.0);
-        reports.lists(stream, now).flatten().cloned().collect()
+        let groups = reports.known.get(&stream).into_iter().flatten();
+        let existing = groups.filter(|(_, known)| !known.sighting.is_deleted);
+        existing.map(|(name, _)| Arc::clone(name)).collect()
     }
 
-    /// The groups of this broker's shards, and the first shards of their streams.
+    /// The groups that this broker's shards have or have deleted lately, and a shard of each of their streams.
     pub(crate) fn own_names(&self) -> (BTreeSet<Arc<ShardId>>, GroupNames) {
         let mut streams = BTreeSet::new();
         let mut names = GroupNames::new();
+        let mut add = |stream: u64, name: &Arc<str>, sighting: Sighting| {
+            let groups = names.entry(stream).or_default();
+            let latest = groups.entry(Arc::clone(name)).or_insert(sighting);
+            *latest = sighting.max(*latest);
+        };
         for core in self.cores() {
             streams.extend(core.named_streams.iter().cloned());
             for (stream, groups) in &core.names {
-                let all = names.entry(*stream).or_default();
-                all.extend(groups.iter().cloned());
+                for (name, sighting) in groups {
+                    add(*stream, name, *sighting);
+                }
+            }
+        }
+        for (stream, groups) in &lock(&self.0).known {
+            for (name, known) in groups {
+                if let Some(shard) = &known.deleted_in {
+                    streams.insert(Arc::clone(shard));
+                    add(*stream, name, known.sighting);
+                }
             }
         }
         (streams, names)
@@ -180,7 +257,7 @@ mod tests {
                 figures: BTreeMap::from([(Arc::clone(&stream), groups.collect())]),
                 ..CoreGroups::default()
             };
-            directory.publish(core, groups);
+            directory.publish(core, groups, Instant::now());
         }
         directory
     }
@@ -203,12 +280,38 @@ mod tests {
         assert!(series.all(|line| line.matches('"').count() == 8));
     }
 
+    fn seen(at_ms: u64) -> GroupNames {
+        let sighting = Sighting {
+            at_ms,
+            is_deleted: false,
+        };
+        GroupNames::from([(7, BTreeMap::from([("billing".into(), sighting)]))])
+    }
+
     #[test]
-    fn the_groups_of_a_silent_broker_are_forgotten() {
+    fn a_group_that_no_list_names_any_more_is_forgotten_only_after_a_while() {
         let (directory, now) = (GroupDirectory::default(), Instant::now());
-        let names = GroupNames::from([(7, BTreeSet::from(["billing".into()]))]);
-        directory.on_peer_names("b".into(), names, now);
-        assert_eq!(directory.names_of(7, now + REPORT_PERIOD).len(), 1);
-        assert!(directory.names_of(7, now + PEER_NAMES_LAST).is_empty());
+        directory.note_names(&seen(1), now);
+        directory.note_names(&GroupNames::new(), now);
+        directory.forget_old(now + REPORT_PERIOD * 4);
+        assert_eq!(directory.names_of(7).len(), 1);
+        directory.forget_old(now + SIGHTING_LASTS);
+        assert!(directory.names_of(7).is_empty());
+    }
+
+    #[test]
+    fn a_deletion_reaches_the_others_and_yields_only_to_a_later_sighting() {
+        let ([here, there], now) = (<[GroupDirectory; 2]>::default(), Instant::now());
+        let shard = Arc::new(crate::event_loop::shard_of(&storage_uring::sim::name(0)).unwrap());
+        here.note_deletion(7, &(shard, "billing".into()), 20, now);
+        there.note_names(&seen(10), now);
+        there.note_names(&here.own_names().1, now);
+        assert!(there.own_names().1.is_empty());
+        for directory in [here, there] {
+            directory.note_names(&seen(20), now);
+            assert!(directory.names_of(7).is_empty());
+            directory.note_names(&seen(21), now);
+            assert_eq!(directory.names_of(7).len(), 1);
+        }
     }
 }

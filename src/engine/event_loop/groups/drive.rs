@@ -56,6 +56,9 @@ impl Groups {
             });
             let (work, waiter) = match action {
                 GroupAction::Answer { ticket, result } => {
+                    if matches!(result, Ok(GroupReply::Deleted { .. })) {
+                        super::stored::note_deletion(cx, key);
+                    }
                     self.answer(cx, ticket, result);
                     continue;
                 }

@@ -14,13 +14,16 @@ use felix_uring_protocol::machines::group::queue::QueueGroup;
 use storage_uring::LogRef;
 
 use super::stored::{load_logs, logs_of, stream_groups};
-use super::{Caches, Context, Groups, Host, Leading, Running};
+use super::{Caches, Context, Groups, Host, Leading, Running, Storage};
 use crate::event_loop::context::key_of_stream;
+use crate::shared::groups::REPORT_PERIOD;
 use crate::throttle::Throttle;
 
 /// A core warns of a group once in this period, and of so many groups at most.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
 const MAX_WARNINGS: usize = 100;
+/// How long after a restart a broker may not have heard of the groups of other shards yet.
+const NAMES_ARRIVE_IN: Duration = REPORT_PERIOD.saturating_mul(4);
 /// The most groups whose loss a shard remembers before their first poll. The metric counts that of the others too.
 const MAX_UNREAD_GROUPS: usize = 64;
 
@@ -28,18 +31,28 @@ const MAX_UNREAD_GROUPS: usize = 64;
 pub(super) struct Losses {
     /// The start of each led stream's log, up to which the losses are counted.
     counted_below: NameMap<LogRef, u64>,
+    /// The same for the groups that have never polled the log, which a broker counts only once it has heard of them.
+    unread_counted_below: NameMap<LogRef, u64>,
     /// By log, the losses of the groups that have never polled it.
     of_unread: NameMap<LogRef, BTreeMap<Arc<str>, u64>>,
     /// The groups that were named in this period, with the keys of their streams.
     warned: BTreeSet<(u64, Arc<str>)>,
     period: Throttle,
+    /// Whether the broker has started with stored logs; `None` until that matters.
+    is_restart: Option<bool>,
 }
 
 impl Losses {
     pub(super) fn handle_catalog(&mut self, cx: &Context<impl Host>) {
         let is_led = |log| cx.shard_of(log).is_some_and(|shard| cx.is_leader(shard));
         self.counted_below.retain(|log, _| is_led(*log));
+        self.unread_counted_below.retain(|log, _| is_led(*log));
         self.of_unread.retain(|log, _| is_led(*log));
+    }
+
+    fn has_heard_of_groups(&mut self, cx: &Context<impl Host>) -> bool {
+        let is_restart = || !cx.storage.recovered_logs().is_empty();
+        cx.now >= cx.started + NAMES_ARRIVE_IN || !*self.is_restart.get_or_insert_with(is_restart)
     }
 
     /// What a group had lost of a log before it first polled that.
@@ -99,7 +112,13 @@ impl Groups {
     ) {
         let oldest = cx.oldest(log);
         let deleted = *self.losses.counted_below.entry(log).or_insert(oldest)..oldest;
-        if deleted.is_empty()
+        let unread_from = *self
+            .losses
+            .unread_counted_below
+            .entry(log)
+            .or_insert(oldest);
+        let is_unread_due = unread_from < oldest && self.losses.has_heard_of_groups(cx);
+        if (deleted.is_empty() && !is_unread_due)
             || cx.open_generation(shard).is_none()
             || load_logs(cx, caches, shard) != Ok(true)
         {
@@ -118,10 +137,14 @@ impl Groups {
                 self.losses.count(cx, shard, stored.name(), records);
             }
         }
+        if !is_unread_due {
+            return;
+        }
+        self.losses.unread_counted_below.insert(log, oldest);
         let earlier = self.losses.of_unread.remove(&log).unwrap_or_default();
         let mut unread = BTreeMap::new();
-        let records = deleted.end - deleted.start;
-        for name in stream_groups(cx, shard) {
+        let records = oldest - unread_from;
+        for name in stream_groups(cx, shard, log) {
             if !self.is_unread(&logs, shard, &name) {
                 continue;
             }

@@ -71,9 +71,6 @@ pub(crate) struct Groups {
     kept_bytes: usize,
     /// No group could make room since the last housekeeping, so none is looked for.
     are_all_in_use: bool,
-    /// Groups that were deleted lately, with the time until which other shards may still name them.
-    deleted: NameMap<Arc<ShardId>, BTreeMap<Arc<str>, Instant>>,
-    deleted_count: usize,
     keeping: keep::Keeping,
     losses: losses::Losses,
     pub ages: ages::Ages,
@@ -278,10 +275,9 @@ impl Groups {
     fn prepare_deletion(
         &mut self,
         cx: &Leading<impl Host>,
-        key @ (shard, group): &GroupKey,
+        (shard, group): &GroupKey,
         log: LogRef,
     ) {
-        self.note_deletion(cx, key);
         self.losses.take_unread(log, group);
         if let Some(running) = self
             .shards
@@ -325,7 +321,6 @@ impl Groups {
         let now = cx.now;
         self.refuse_waiting(cx, Failure::NotReady, |it| now >= it.since + MAX_WAIT);
         self.are_all_in_use = false;
-        self.forget_deletions(cx);
     }
 
     /// Counts losses, moves the holds on retention, and stores new groups, in the streams of a slice that are led here.

@@ -52,7 +52,7 @@ impl Groups {
                 continue;
             };
             if stream.replace(key_of_stream(shard)) != stream {
-                known = stream_groups(cx, shard);
+                known = stream_groups(cx, shard, log);
             }
             let logs = logs_of(cx, caches, shard, log);
             let room = MAX_ROWS.saturating_sub(lag.groups.len());
@@ -90,7 +90,7 @@ impl Groups {
         }
         let logs = logs_of(cx, caches, shard, log);
         let kept = &cx.queue_settings(shard).keep_for;
-        let known = stream_groups(cx, shard);
+        let known = stream_groups(cx, shard, log);
         let unread = known.iter().map(|name| &**name).filter(|name| {
             let is_listed = kept.contains(*name) || self.losses.of_unread(log, name) > 0;
             is_listed && self.is_unread(&logs, shard, name)

@@ -1,9 +1,9 @@
 //! Finds the groups of a shard without loading their machines: those in its logs, and those that have yet to poll it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
+use felix_uring_protocol::catalog::etcd::removal::OFFSET_STEP;
 use felix_uring_protocol::ids::{ShardId, ShardKind};
 use felix_uring_protocol::machines::cache::CacheLog;
 use felix_uring_protocol::machines::group::entry::KnownEnds;
@@ -13,11 +13,6 @@ use storage_uring::{LogKind, LogRef};
 
 use super::{Caches, Context, Failure, GroupKey, Groups, Host, Leading, Storage};
 use crate::event_loop::context::{key_of_stream, log_name};
-
-/// How long other shards may go on naming a group that was deleted in all of them.
-const DELETION_SPREADS_IN: Duration = Duration::from_secs(40);
-/// The most deletions that a core remembers for that time. Further groups may show a lag until it has passed.
-const MAX_DELETED: usize = 32_768;
 
 /// The main log of a stream's shard that this broker leads, open or not.
 pub(super) fn led_stream(cx: &Context<impl Host>, shard: &ShardId) -> Option<LogRef> {
@@ -74,9 +69,19 @@ pub(super) fn logs_of<'a>(
     }
 }
 
+/// The key under which brokers share the groups of a stream. It differs from that of a removed stream of the same name,
+/// whose groups they may still remember, because its offsets begin at least one step higher.
+pub(super) fn names_key(cx: &Context<impl Host>, shard: &ShardId, log: LogRef) -> u64 {
+    key_of_stream(shard) ^ (cx.storage.base(log) / OFFSET_STEP)
+}
+
 /// The groups that the shard's stream keeps its records for, and those that any of its shards has.
-pub(super) fn stream_groups(cx: &Context<impl Host>, shard: &ShardId) -> BTreeSet<Arc<str>> {
-    let mut names = cx.state.groups.names_of(key_of_stream(shard), cx.now);
+pub(super) fn stream_groups(
+    cx: &Context<impl Host>,
+    shard: &ShardId,
+    log: LogRef,
+) -> BTreeSet<Arc<str>> {
+    let mut names = cx.state.groups.names_of(names_key(cx, shard, log));
     let kept = cx.queue_settings(shard).keep_for.iter();
     names.extend(kept.map(|name| Arc::from(name.as_str())));
     names
@@ -99,38 +104,19 @@ impl Groups {
     /// Whether a group of the stream has yet to poll this shard, where it will begin at the oldest record.
     pub(super) fn is_unread(&self, logs: &GroupLogs, shard: &Arc<ShardId>, name: &str) -> bool {
         let running = self.shards.get(shard).and_then(|groups| groups.get(name));
-        let deleted = self.deleted.get(shard);
-        !logs.has_group(name)
-            && !running.is_some_and(|running| running.machine.exists())
-            && !deleted.is_some_and(|groups| groups.contains_key(name))
+        !logs.has_group(name) && !running.is_some_and(|running| running.machine.exists())
     }
+}
 
-    /// The groups that were deleted in this shard lately.
-    pub(super) fn deleted_in(&self, shard: &Arc<ShardId>) -> impl Iterator<Item = &str> {
-        let groups = self.deleted.get(shard).into_iter().flatten();
-        groups.map(|(name, _)| &**name)
-    }
-
-    /// Keeps the other shards, which still have the group, from bringing it back as one that has yet to poll this one.
-    pub(super) fn note_deletion(&mut self, cx: &Context<impl Host>, (shard, group): &GroupKey) {
-        let has_other_shards = cx
-            .routes
-            .stream_of(shard)
-            .is_some_and(|stream| stream.shards.len() > 1);
-        let is_kept = cx.queue_settings(shard).keep_for.contains(&**group);
-        if has_other_shards && !is_kept && self.deleted_count < MAX_DELETED {
-            let groups = self.deleted.entry(Arc::clone(shard)).or_default();
-            groups.insert(Arc::clone(group), cx.now + DELETION_SPREADS_IN);
-            self.deleted_count += 1;
-        }
-    }
-
-    pub(super) fn forget_deletions(&mut self, cx: &Context<impl Host>) {
-        self.deleted.retain(|_, groups| {
-            groups.retain(|_, until| cx.now < *until);
-            !groups.is_empty()
-        });
-        self.deleted_count = self.deleted.values().map(BTreeMap::len).sum();
+/// Call it when the shard no longer has the group, so that every sighting of the group there is earlier.
+pub(super) fn note_deletion(cx: &Context<impl Host>, key @ (shard, _): &GroupKey) {
+    let stream = cx.routes.stream_of(shard);
+    let has_other_shards = stream.is_some_and(|stream| stream.shards.len() > 1);
+    if let Some(log) = cx.find_main_log(shard).filter(|_| has_other_shards) {
+        let stream = names_key(cx, shard, log);
+        cx.state
+            .groups
+            .note_deletion(stream, key, super::wall_ms(cx), cx.now);
     }
 }
 

@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::group::names::Sighting;
 use felix_uring_protocol::machines::group::stored::StoredGroup;
+use storage_uring::LogRef;
 
-use super::stored::{logs_of, stream_groups};
+use super::stored::{logs_of, names_key, stream_groups};
 use super::{Caches, Context, Groups, Host, Leading};
-use crate::event_loop::context::key_of_stream;
 use crate::shared::groups::{CoreGroups, GroupFigures, REPORT_PERIOD};
 use crate::shared::lag::CoreLag;
 
@@ -31,6 +32,9 @@ pub(crate) struct GroupTally {
 }
 
 struct StreamTally {
+    names_key: u64,
+    /// When the report came to the stream. A group that is deleted later may still be among `groups`.
+    begun_ms: u64,
     has_several_shards: bool,
     /// The groups that the stream had when the report came to it.
     known: BTreeSet<Arc<str>>,
@@ -42,7 +46,7 @@ struct StreamTally {
 #[derive(Default)]
 struct GroupSum {
     figures: GroupFigures,
-    /// The places in `unread` of the shards that have the group, or have deleted it lately. Ascending.
+    /// The places in `unread` of the shards that have the group. Ascending.
     shards: Vec<usize>,
     /// Its highest position; `None` if no shard of this core has the group.
     position: Option<u64>,
@@ -60,7 +64,7 @@ impl StreamTally {
     }
 
     /// The names to share with the stream's other shards.
-    fn own_names(&self) -> BTreeSet<Arc<str>> {
+    fn own_names(&self) -> BTreeMap<Arc<str>, Sighting> {
         let own = self.groups.iter();
         let mut own =
             Vec::from_iter(own.filter_map(|(name, sum)| Some((Reverse(sum.position?), name))));
@@ -68,7 +72,13 @@ impl StreamTally {
             own.select_nth_unstable(MAX_SHARED_NAMES);
             own.truncate(MAX_SHARED_NAMES);
         }
-        own.into_iter().map(|(_, name)| Arc::clone(name)).collect()
+        let sighting = Sighting {
+            at_ms: self.begun_ms,
+            is_deleted: false,
+        };
+        own.into_iter()
+            .map(|(_, name)| (Arc::clone(name), sighting))
+            .collect()
     }
 
     /// Adds to each known group the shards that it has never polled. Returns the largest lag in one of those.
@@ -89,10 +99,6 @@ impl StreamTally {
                 at.map(|at| unread[*at])
             };
             let (Some(largest), Some(oldest)) = (worst(&by_lag), worst(&by_age)) else {
-                if sum.position.is_none() {
-                    // All of the core's shards have deleted the group.
-                    self.groups.remove(name);
-                }
                 continue;
             };
             let read: u64 = sum.shards.iter().map(|at| unread[*at].lag).sum();
@@ -113,7 +119,7 @@ impl GroupTally {
             self.largest_lag = self.largest_lag.max(stream.add_unread());
             let names = stream.own_names();
             if stream.has_several_shards && !names.is_empty() {
-                report.names.insert(key_of_stream(&first), names);
+                report.names.insert(stream.names_key, names);
                 report.named_streams.push(Arc::clone(&first));
             }
             let groups = stream.groups.into_iter();
@@ -122,18 +128,25 @@ impl GroupTally {
                 report.figures.insert(first, figures);
             }
         }
-        cx.state.groups.publish(cx.index, report);
+        cx.state.groups.publish(cx.index, report, cx.now);
         let health = cx.state.metrics().health(cx.index.into());
         health.group_lag_records.set(self.largest_lag);
         health.group_dead_letter_records.set(self.dead_letters);
     }
 
-    fn stream_of(&mut self, cx: &Context<impl Host>, shard: &ShardId) -> Option<&mut StreamTally> {
+    fn stream_of(
+        &mut self,
+        cx: &Context<impl Host>,
+        shard: &ShardId,
+        log: LogRef,
+    ) -> Option<&mut StreamTally> {
         let shards = &cx.routes.stream_of(shard)?.shards;
         let stream = self.streams.entry(Arc::clone(&shards.first()?.shard_id));
         Some(stream.or_insert_with(|| StreamTally {
+            names_key: names_key(cx, shard, log),
+            begun_ms: super::wall_ms(cx),
             has_several_shards: shards.len() > 1,
-            known: stream_groups(cx, shard),
+            known: stream_groups(cx, shard, log),
             unread: Vec::new(),
             groups: BTreeMap::new(),
         }))
@@ -165,7 +178,7 @@ impl Groups {
                 .letters
                 .map_or(0, |letters| letters.count_dead_letters(None));
             tally.dead_letters += dead_letters as u64;
-            let Some(stream) = tally.stream_of(cx, shard) else {
+            let Some(stream) = tally.stream_of(cx, shard, log) else {
                 continue;
             };
             let unread = Some(logs.readable.clone())
@@ -190,11 +203,6 @@ impl Groups {
                 let sum = stream.sum_of(group.name());
                 sum.figures.add(figures);
                 sum.position = sum.position.max(Some(group.position().unwrap_or(0)));
-            }
-            for name in self.deleted_in(shard) {
-                if stream.known.contains(name) {
-                    stream.sum_of(name);
-                }
             }
             stream.unread.push(
                 unread.map_or_else(GroupFigures::default, |records| GroupFigures {

@@ -1,5 +1,5 @@
-//! Core 0 tells the other leaders of a stream which groups this broker's shards have, so that they count the lag of
-//! groups that have never polled theirs. A broker without such groups sends nothing.
+//! Core 0 tells the other replicas of a stream which groups this broker's shards have, so that every leader, also a new
+//! one, counts the lag of groups that have never polled its shards. A broker without such groups sends nothing.
 
 use std::collections::BTreeSet;
 
@@ -22,8 +22,6 @@ const HEAD_BYTES: u32 = 24;
 pub(super) struct Sender {
     period: Throttle,
     encoded: Bytes,
-    /// The brokers that had a use for the last list. They get one more, which shows them what was deleted.
-    told: BTreeSet<NodeId>,
     in_flight: BTreeSet<NodeId>,
 }
 
@@ -34,21 +32,20 @@ impl Links {
         if cx.index != 0 || cx.is_draining || !sender.period.is_due(cx.now, REPORT_PERIOD) {
             return;
         }
+        cx.state.groups.forget_old(cx.now);
         let (streams, names) = cx.state.groups.own_names();
         let routes = streams
             .iter()
-            .filter_map(|first| cx.routes.stream_of(first));
-        let leaders = BTreeSet::from_iter(
-            routes
-                .flat_map(|route| &route.shards)
-                .map(|shard| shard.leader),
+            .filter_map(|shard| cx.routes.stream_of(shard));
+        let shards = routes.flat_map(|route| &route.shards);
+        let holders = BTreeSet::from_iter(
+            shards.flat_map(|shard| shard.replicas.iter().copied().chain([shard.leader])),
         );
-        let leaders = leaders
+        let holders = holders
             .into_iter()
-            .map(|leader| &cx.routes.node(leader).node_id);
-        let leaders = BTreeSet::from_iter(leaders.filter(|node| **node != cx.me).cloned());
-        let earlier = std::mem::replace(&mut sender.told, leaders);
-        let due = &(&earlier | &sender.told) - &sender.in_flight;
+            .map(|node| &cx.routes.node(node).node_id);
+        let due = holders.filter(|node| **node != cx.me && !sender.in_flight.contains(*node));
+        let due = Vec::from_iter(due.cloned());
         sender.encoded = names::encode(&names);
         let bytes = HEAD_BYTES + sender.encoded.len() as u32;
         for node in due {

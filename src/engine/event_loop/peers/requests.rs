@@ -161,10 +161,8 @@ impl<H: Host> PeerStream<'_, H> {
             let refusal = (PeerCode::Malformed, "the names of the groups do not decode");
             return self.refuse(Kind::ReplicateRecords, id, refusal);
         };
-        // Only the brokers of the catalog get a place in the directory, which bounds it.
-        let peer = self.conn.peer_name();
-        if self.cx.routes.node_by_id(&peer).is_some() {
-            self.cx.state.groups.on_peer_names(peer, names, self.cx.now);
+        if self.cx.routes.node_by_id(&self.conn.peer_name()).is_some() {
+            self.cx.state.groups.note_names(&names, self.cx.now);
         }
         self.send(&replicate_ok_frame(id, Offset(0)));
     }

@@ -31,7 +31,8 @@ const REMOVAL_MARGIN: u64 = 1000;
 pub(crate) const OFFSETS_PER_USE: u64 = 100_000_000_000_000;
 /// Every use begins at a multiple of this. If the end of a use is known, the next begins at least half a step above it,
 /// which covers what the leaders acknowledge until they learn of the removal.
-const OFFSET_STEP: u64 = OFFSETS_PER_USE / 10;
+#[doc(hidden)]
+pub const OFFSET_STEP: u64 = OFFSETS_PER_USE / 10;
 /// Keeps all offsets within `i64`, because some clients store them in signed integers.
 pub(crate) const MAX_FIRST_OFFSET: u64 = i64::MAX as u64 - OFFSETS_PER_USE;
 /// The longest that a leader which has missed a removal can keep serving on its lease, after its followers have
