@@ -361,3 +361,29 @@ async fn a_loss_right_after_a_restart_is_counted_in_a_shard_that_was_never_polle
     command(&brokers, 0, &trim, "");
     brokers.wait_metric(1, "felix_group_lost_records_total", lag);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_leader_counts_what_a_trim_takes_from_a_group_that_never_polled_the_shard() {
+    let Some(brokers) = harness::start(3, |_| {}) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
+    let lead = |shard, leader| {
+        operator.change(&format!(
+            "move {JOBS_PATH}/{shard} --leader {}",
+            node(leader)
+        ))
+    };
+    operator.change(&format!("create {JOBS_PATH} --shards 2 --replicas 3"));
+    lead(0, 0);
+    lead(1, 1);
+    let mut member = GroupClient::connect(&brokers, 0, "jobs").await;
+    assert!(member.poll(1, 0).await.is_empty());
+    publish_jobs(&brokers, 100);
+    let lag = describe(&brokers, "lag")[1];
+    brokers.wait_metric(1, "felix_group_lag_records", lag);
+    lead(1, 2);
+    let trim = format!("trim {JOBS_PATH} --shard 1 --all --yes");
+    command(&brokers, 2, &trim, "");
+    brokers.wait_metric(2, "felix_group_lost_records_total", lag);
+}

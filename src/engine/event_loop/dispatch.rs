@@ -8,7 +8,9 @@ use storage_uring::{Completion, ReadError};
 
 use super::caches::Admitted;
 use super::clients::Router;
-use super::context::{Failure, Reader, Reply, Request, Response, Ticket, Waiter, Work, Writer};
+use super::context::{
+    Failure, Reader, Reply, Request, Response, StreamOp, Ticket, Waiter, Work, Writer,
+};
 use super::groups::GroupRequest;
 use super::host::{Decision, Host, Storage};
 use super::links::{FetchResult, Fetcher, NoAnswer};
@@ -220,6 +222,9 @@ impl<H: Host> EventLoop<H> {
             }
             Work::Run(_) => unreachable!("`serve_now` takes a run apart"),
             Work::Stream(op, grant) => {
+                if matches!(op, StreamOp::Trim(_)) {
+                    self.groups.prepare_trim(cx, caches, &shard);
+                }
                 let request = StreamRequest {
                     ticket,
                     shard,

@@ -5,15 +5,17 @@
 //! stored, the group would outlive its deletion in the shards that it has used.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::machines::group::queue::QueueGroup;
+use felix_uring_protocol::machines::group::stored::GroupLogs;
 use storage_uring::LogRef;
 
-use super::stored::{load_logs, logs_of, stream_groups};
+use super::stored::{led_stream, load_logs, logs_of, stream_groups};
 use super::{Caches, Context, Groups, Host, Leading, Running, Storage};
 use crate::event_loop::context::key_of_stream;
 use crate::shared::groups::REPORT_PERIOD;
@@ -27,14 +29,22 @@ const NAMES_ARRIVE_IN: Duration = REPORT_PERIOD.saturating_mul(4);
 /// The most groups whose loss a shard remembers before their first poll. The metric counts that of the others too.
 const MAX_UNREAD_GROUPS: usize = 64;
 
+/// What a group has lost of a log that it has never polled.
+#[derive(Default, Clone, Copy)]
+struct UnreadLoss {
+    records: u64,
+    /// The offset up to which they are counted.
+    below: u64,
+}
+
 #[derive(Default)]
 pub(super) struct Losses {
     /// The start of each led stream's log, up to which the losses are counted.
     counted_below: NameMap<LogRef, u64>,
-    /// The same for the groups that have never polled the log, which a broker counts only once it has heard of them.
+    /// The same for the groups that have never polled the log, including those that this broker has yet to hear of.
     unread_counted_below: NameMap<LogRef, u64>,
     /// By log, the losses of the groups that have never polled it.
-    of_unread: NameMap<LogRef, BTreeMap<Arc<str>, u64>>,
+    of_unread: NameMap<LogRef, BTreeMap<Arc<str>, UnreadLoss>>,
     /// The groups that were named in this period, with the keys of their streams.
     warned: BTreeSet<(u64, Arc<str>)>,
     period: Throttle,
@@ -61,13 +71,14 @@ impl Losses {
             .of_unread
             .get(&log)
             .and_then(|groups| groups.get(group));
-        lost.copied().unwrap_or(0)
+        lost.map_or(0, |lost| lost.records)
     }
 
     /// The same, for a group that keeps its own count from now on, or is deleted.
     pub(super) fn take_unread(&mut self, log: LogRef, group: &str) -> u64 {
         let groups = self.of_unread.get_mut(&log);
-        groups.and_then(|groups| groups.remove(group)).unwrap_or(0)
+        let lost = groups.and_then(|groups| groups.remove(group));
+        lost.map_or(0, |lost| lost.records)
     }
 
     /// Counts what a group in memory has lost since the last call, if its log starts at `base`.
@@ -117,8 +128,7 @@ impl Groups {
             .unread_counted_below
             .entry(log)
             .or_insert(oldest);
-        let is_unread_due = unread_from < oldest && self.losses.has_heard_of_groups(cx);
-        if (deleted.is_empty() && !is_unread_due)
+        if unread_from >= oldest
             || cx.open_generation(shard).is_none()
             || load_logs(cx, caches, shard) != Ok(true)
         {
@@ -137,25 +147,54 @@ impl Groups {
                 self.losses.count(cx, shard, stored.name(), records);
             }
         }
-        if !is_unread_due {
-            return;
+        self.count_unread(cx, &logs, (shard, log), unread_from..oldest);
+    }
+
+    /// Counts `deleted` for the groups that have never polled the shard. After a restart, the same records are offered
+    /// again until the names of all groups have had time to arrive.
+    fn count_unread(
+        &mut self,
+        cx: &Context<impl Host>,
+        logs: &GroupLogs,
+        (shard, log): (&Arc<ShardId>, LogRef),
+        deleted: Range<u64>,
+    ) {
+        let is_final = self.losses.has_heard_of_groups(cx);
+        if is_final {
+            self.losses.unread_counted_below.insert(log, deleted.end);
         }
-        self.losses.unread_counted_below.insert(log, oldest);
         let earlier = self.losses.of_unread.remove(&log).unwrap_or_default();
         let mut unread = BTreeMap::new();
-        let records = oldest - unread_from;
         for name in stream_groups(cx, shard, log) {
-            if !self.is_unread(&logs, shard, &name) {
+            let has_room = unread.len() < MAX_UNREAD_GROUPS;
+            if !self.is_unread(logs, shard, &name) || !(has_room || is_final) {
                 continue;
             }
+            let before = earlier.get(&name).copied().unwrap_or_default();
+            let records = deleted.end.saturating_sub(deleted.start.max(before.below));
             self.losses.count(cx, shard, &name, records);
-            if unread.len() < MAX_UNREAD_GROUPS {
-                let before = earlier.get(&name).copied().unwrap_or(0);
-                unread.insert(name, before + records);
+            if has_room {
+                let loss = UnreadLoss {
+                    records: before.records + records,
+                    below: deleted.end,
+                };
+                unread.insert(name, loss);
             }
         }
         if !unread.is_empty() {
             self.losses.of_unread.insert(log, unread);
+        }
+    }
+
+    /// Call it before a trim, which may come before a new leader's first sweep has noted where the log starts.
+    pub(crate) fn prepare_trim(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        caches: &mut Caches,
+        shard: &Arc<ShardId>,
+    ) {
+        if let Some(log) = led_stream(cx, shard) {
+            self.count_losses(cx, caches, shard, log);
         }
     }
 }

@@ -212,6 +212,10 @@ impl Groups {
             );
             tally.largest_lag = tally.largest_lag.max(largest_lag);
         }
+        if tally.loads.shards_loading > 0 {
+            // The other shards should hear of a new leader's groups soon, so the next report counts again.
+            self.lag_due = cx.mono;
+        }
         // Only listings need the ends of the streams.
         tally.loads.ends.clear();
     }
