@@ -98,7 +98,8 @@ class Service:
             (EXCHANGE_EVERY, self.exchange),
             (NEWS_EVERY, self.publish_news),
         ):
-            if self.requests % every == 0:
+            # A rare step that has failed is repeated at once, or its outage would seem to last until its next turn.
+            if self.requests % every == 0 or step.__name__ in self.failing_since:
                 self.attempt(step)
         if self.requests % EXCHANGE_EVERY == 0:
             for reader in self.readers:
