@@ -27,8 +27,9 @@ from manual import ROOT, finish, make_host, shell, start
 PATIENCE_S = 60
 # A published client needs up to 15 s, by its own timeouts, to leave a broker that has gone.
 LONGEST_PAUSE_S = 20
-# A quarter of it is more than the segments that a broker prepares.
-DISK = "320m"
+# A fourth broker takes a quarter of the records, and rewrites return about two thirds of that space. That must be well
+# above the three segments that a broker prepares and the further one for which the health checks want room.
+DISK = "512m"
 EVENTS, LOGS = ("t1", "default", "events"), ("t1", "default", "logs")
 STAND_INS = {
     "ssh": """
