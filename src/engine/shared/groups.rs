@@ -1,6 +1,6 @@
 //! The consumer groups of each stream, over all cores and brokers, and the metrics that name them.
 //!
-//! Each core takes the lock a few times in a [`REPORT_PERIOD`], and when retention has trimmed a stream.
+//! Each core takes the lock a few times in a round of housekeeping at most, and when retention has trimmed a stream.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,8 @@ use percent_encoding::utf8_percent_encode;
 use super::state::lock;
 use super::SharedState;
 
-/// Between two reports of a core's groups, and between two lists that a broker sends to the others.
+/// Between two reports of a core's groups, and between two lists that a broker sends to the others. After a group's first
+/// poll, both come in the next round of housekeeping.
 pub(crate) const REPORT_PERIOD: Duration = Duration::from_secs(5);
 /// How long a sighting counts without a newer one. If a shard changes its leader, the new one reports it within that time.
 const SIGHTING_LASTS: Duration = Duration::from_secs(30);
@@ -63,9 +64,16 @@ struct Reports {
     /// The latest sighting of each group by any core or broker, by the key of its stream.
     known: BTreeMap<u64, BTreeMap<Arc<str>, Known>>,
     known_count: usize,
+    /// A shard of this broker has a group of which the other brokers may not have heard.
+    has_new_group: bool,
 }
 
 impl Reports {
+    fn has_group(&self, stream: u64, name: &str) -> bool {
+        let known = self.known.get(&stream).and_then(|groups| groups.get(name));
+        known.is_some_and(|known| !known.sighting.is_deleted)
+    }
+
     fn note(&mut self, stream: u64, name: &Arc<str>, new: Known) {
         match self
             .known
@@ -90,10 +98,22 @@ pub(crate) struct GroupDirectory(Mutex<Reports>);
 
 impl GroupDirectory {
     pub(crate) fn publish(&self, core: u16, groups: CoreGroups, now: Instant) {
+        let has_new_group = groups.names.iter().any(|(stream, names)| {
+            let reports = lock(&self.0);
+            names.keys().any(|name| !reports.has_group(*stream, name))
+        });
         self.note_names(&groups.names, now);
-        let earlier = lock(&self.0).cores.insert(core, Arc::new(groups));
+        let mut reports = lock(&self.0);
+        reports.has_new_group |= has_new_group;
+        let earlier = reports.cores.insert(core, Arc::new(groups));
         // It may be large, so it is freed outside the lock.
+        drop(reports);
         drop(earlier);
+    }
+
+    /// Whether a core has reported a group since the last call that this broker did not know before.
+    pub(crate) fn take_new_group(&self) -> bool {
+        std::mem::take(&mut lock(&self.0).has_new_group)
     }
 
     /// Takes the list of a core or of another broker.
@@ -130,7 +150,7 @@ impl GroupDirectory {
         lock(&self.0).note(stream, name, known);
     }
 
-    /// Call it once in a [`REPORT_PERIOD`].
+    /// Call it at least once in a [`REPORT_PERIOD`].
     pub(crate) fn forget_old(&self, now: Instant) {
         let mut reports = lock(&self.0);
         reports.known.retain(|_, groups| {

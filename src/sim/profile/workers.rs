@@ -179,3 +179,40 @@ pub(super) fn run(scene: &Scene, backlog: usize) -> u64 {
     }
     (scene.rounds * POLL_RECORDS) as u64 * u64::from(scene.shards)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use felix_uring_engine::shared::lag::merge;
+
+    use super::*;
+    use crate::profile::FILE;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Until the other leader knows the group, it counts nothing that retention takes from the group.
+    #[test]
+    fn the_other_leaders_know_a_group_two_seconds_after_its_first_poll() {
+        // Brokers also repeat their lists every five seconds, and the poll may come at any point of that period.
+        for seconds_before in 1..=5 {
+            let mut workers = Workers::connect(&Scene { shards: 2, ..FILE });
+            workers
+                .cluster
+                .pass(seconds_before * SECOND, EventLoop::turn);
+            let poll = json!({"max_records": 1, "wait_ms": 0});
+            workers.workers[0].ask_group(&mut workers.cluster, "group_poll", poll);
+            workers
+                .cluster
+                .pass(2 * SECOND + SECOND / 10, EventLoop::turn);
+
+            let cx = &workers.cluster.event_loop(leader_of(1)).cx;
+            assert!(cx.state.lag().ask(1, cx.now).is_none());
+            workers.cluster.pass(SECOND, EventLoop::turn);
+            let cx = &workers.cluster.event_loop(leader_of(1)).cx;
+            let lag = cx.state.lag().ask(1, cx.now).expect("answered in a sweep");
+            let listed = merge("", &lag);
+            assert_eq!(listed["groups"][0]["group"], "workers", "{seconds_before}");
+        }
+    }
+}

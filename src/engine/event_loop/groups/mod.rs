@@ -203,13 +203,16 @@ impl Groups {
                 self.prepare_deletion(cx, &key, log);
             }
         }
-        if is_poll
+        let may_create = is_poll
             || matches!(
                 request.op,
                 GroupWork::Wait(_) | GroupWork::Op(GroupOp::Seek { .. })
-            )
-        {
+            );
+        let is_new = |running: &mut Running| !running.machine.exists();
+        if may_create && self.get_mut(&key).is_some_and(is_new) {
             self.inherit_loss(cx, caches, &key, log);
+            // The stream's other shards count no loss for the group until a tally has named it.
+            self.lag_due = cx.mono;
         }
         let number = self.requests.insert(ticket);
         if is_poll {
@@ -244,12 +247,6 @@ impl Groups {
         key: &GroupKey,
         log: LogRef,
     ) {
-        if self
-            .get_mut(key)
-            .is_none_or(|running| running.machine.exists())
-        {
-            return;
-        }
         // The sweep may not have seen the latest trim yet.
         self.count_losses(cx, caches, &key.0, log);
         let records = self.losses.take_unread(log, &key.1);

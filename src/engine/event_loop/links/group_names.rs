@@ -29,7 +29,11 @@ impl Links {
     /// Call it in each round of housekeeping.
     pub(crate) fn tell_group_names(&mut self, cx: &mut Context<impl Host>) {
         let sender = &mut self.group_names;
-        if cx.index != 0 || cx.is_draining || !sender.period.is_due(cx.now, REPORT_PERIOD) {
+        if cx.index != 0 || cx.is_draining {
+            return;
+        }
+        let has_new_group = cx.state.groups.take_new_group();
+        if !sender.period.is_due(cx.now, REPORT_PERIOD) && !has_new_group {
             return;
         }
         cx.state.groups.forget_old(cx.now);
