@@ -237,6 +237,31 @@ async fn removing_a_long_retry_delay_lets_an_ordered_group_go_on_also_under_a_ne
     assert_eq!(member.poll(2, 20_000).await, [(0, 2)]);
 }
 
+/// The command publishes as an idempotent producer, whose state the leader copies to the end of the log before it
+/// deletes the job.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drained_queue_has_no_age_although_a_copy_record_follows_its_last_job() {
+    const AGE: &str = "felix_consumer_group_oldest_age_seconds";
+    let Some(brokers) = start_queue("--keep-for workers") else {
+        return;
+    };
+    command(&brokers, 0, &format!("publish {QUEUE_PATH}"), "r0\n");
+    let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
+    assert_eq!(member.poll(1, 0).await, [(0, 1)]);
+    member.ack(0).await.unwrap();
+    eventually("the copy record counts as lag", || {
+        base(&brokers, 0, QUEUE) == 1 && brokers.metric(0, "felix_group_lag_records") > 0.0
+    });
+    // Each call lets more than a second pass.
+    for _ in 0..2 {
+        assert_kept_from(&brokers, &[0], 1).await;
+    }
+    assert_eq!(brokers.metric(0, AGE), 0.0);
+
+    command(&brokers, 0, &format!("publish {QUEUE_PATH}"), "r2\n");
+    brokers.wait_metric(0, AGE, 1.0);
+}
+
 const JOBS_PATH: &str = "stream/t1/default/jobs";
 
 /// Two brokers with a catalog file, each of which leads one shard of `jobs`.

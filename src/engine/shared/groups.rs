@@ -239,7 +239,7 @@ impl GroupDirectory {
 
 const LAG_HELP: &str =
     "A group's lag, summed over the shards of its stream that this broker leads.";
-const AGE_HELP: &str = "The age of the oldest record that counts in that lag.";
+const AGE_HELP: &str = "The age of the oldest event that counts in that lag.";
 const UNNAMED_HELP: &str = "Groups that these two metrics leave out, because others lag more.";
 
 fn head(name: &str, help: &str) -> String {

@@ -3,7 +3,9 @@
 //! A record that has left memory is read from the disk, in the background. Until then the nearest earlier record whose
 //! time is known stands in for it.
 //!
-//! Bounds: [`MAX_READS`] of one record each. The logs take turns.
+//! A [copy record](Label::is_copy) is no job, so the first event after it counts instead.
+//!
+//! Bounds: [`MAX_READS`] of one record each, or of [`SEARCH_BYTES`] after a copy record. The logs take turns.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,6 +17,7 @@ use super::{Context, Host, Storage};
 use crate::event_loop::context::{ReadResult, Reader};
 
 const MAX_READS: usize = 2;
+const SEARCH_BYTES: usize = 256 << 10;
 
 #[derive(Default)]
 pub(crate) struct Ages {
@@ -26,15 +29,38 @@ pub(crate) struct Ages {
 
 #[derive(Default)]
 struct Times {
-    /// In microseconds since 1970, by offset. A record that cannot be read has none, and is not tried again.
-    known: BTreeMap<u64, Option<u64>>,
-    wanted: Vec<u64>,
+    known: BTreeMap<u64, FirstEvent>,
+    wanted: Vec<Search>,
     is_queued: bool,
 }
 
-fn time_of_first(batch: &ReadBatch) -> Option<u64> {
-    let time_us = Label::of_each(batch).next()?.time_us;
-    (time_us > 0).then_some(time_us)
+/// What is known of the first event at or after an offset.
+#[derive(Clone, Copy)]
+enum FirstEvent {
+    /// Its time, in microseconds since 1970.
+    At(u64),
+    /// There are only copy records below this offset.
+    NotBelow(u64),
+    /// The read is not tried again.
+    Unreadable,
+}
+
+impl FirstEvent {
+    fn of(batch: &ReadBatch) -> Self {
+        let mut labels = Label::of_each(batch).take(batch.records.len());
+        match labels.find(|label| !label.is_copy()) {
+            Some(label) if label.time_us > 0 => Self::At(label.time_us),
+            None if !batch.records.is_empty() => Self::NotBelow(batch.next_offset),
+            Some(_) | None => Self::Unreadable,
+        }
+    }
+}
+
+/// A read that looks for the first event at or after `offset`.
+struct Search {
+    offset: u64,
+    from: u64,
+    max_bytes: usize,
 }
 
 impl Ages {
@@ -53,13 +79,25 @@ impl Ages {
         let earlier = std::mem::take(&mut times.known);
         times.wanted.clear();
         for offset in offsets {
-            if let Some(time_us) = earlier.get(&offset) {
-                times.known.insert(offset, *time_us);
-            } else if let Some(batch) = cx.storage.read_recent_range(log, offset..offset + 1, 1) {
-                times.known.insert(offset, time_of_first(&batch));
+            let (from, max_bytes) = match earlier.get(&offset) {
+                None => (offset, 1),
+                Some(&FirstEvent::NotBelow(end)) if end < cx.storage.durable_tail(log) => {
+                    (end, SEARCH_BYTES)
+                }
+                Some(&first) => {
+                    times.known.insert(offset, first);
+                    continue;
+                }
+            };
+            if let Some(batch) = cx.storage.read_recent(log, from, max_bytes) {
+                times.known.insert(offset, FirstEvent::of(&batch));
             } else {
-                times.known.extend(earlier.range(..offset).next_back());
-                times.wanted.push(offset);
+                times.known.extend(earlier.range(..=offset).next_back());
+                times.wanted.push(Search {
+                    offset,
+                    from,
+                    max_bytes,
+                });
             }
         }
         if !times.wanted.is_empty() && !std::mem::replace(&mut times.is_queued, true) {
@@ -70,8 +108,12 @@ impl Ages {
 
     /// The age in seconds of a record that [`Self::want`] has named.
     pub(super) fn age_s(&self, cx: &Context<impl Host>, log: LogRef, offset: u64) -> Option<u64> {
-        let (_, time_us) = self.by_log.get(&log)?.known.range(..=offset).next_back()?;
-        Some(cx.stamp_us().saturating_sub((*time_us)?) / 1_000_000)
+        let (_, first) = self.by_log.get(&log)?.known.range(..=offset).next_back()?;
+        match first {
+            FirstEvent::At(time_us) => Some(cx.stamp_us().saturating_sub(*time_us) / 1_000_000),
+            FirstEvent::NotBelow(_) => Some(0),
+            FirstEvent::Unreadable => None,
+        }
     }
 
     pub(crate) fn handle_read(
@@ -83,8 +125,8 @@ impl Ages {
     ) {
         self.reads -= 1;
         if let Some(times) = self.by_log.get_mut(&log) {
-            let time_us = read.ok().and_then(|batch| time_of_first(&batch));
-            times.known.insert(offset, time_us);
+            let first = read.map_or(FirstEvent::Unreadable, |batch| FirstEvent::of(&batch));
+            times.known.insert(offset, first);
         }
         self.start_reads(cx);
     }
@@ -97,9 +139,13 @@ impl Ages {
             let Some(times) = self.by_log.get_mut(&log) else {
                 continue;
             };
-            if let Some((offset, shard)) = times.wanted.pop().zip(cx.shard_of(log).cloned()) {
+            if let Some((search, shard)) = times.wanted.pop().zip(cx.shard_of(log).cloned()) {
                 self.reads += 1;
-                cx.read_disk(&shard, log, offset, 1, Reader::GroupAge { log, offset });
+                let reader = Reader::GroupAge {
+                    log,
+                    offset: search.offset,
+                };
+                cx.read_disk(&shard, log, search.from, search.max_bytes, reader);
             }
             times.is_queued = !times.wanted.is_empty();
             self.queue.extend(times.is_queued.then_some(log));
