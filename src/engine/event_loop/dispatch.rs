@@ -11,7 +11,7 @@ use super::clients::Router;
 use super::context::{
     Failure, Reader, Reply, Request, Response, StreamOp, Ticket, Waiter, Work, Writer,
 };
-use super::groups::GroupRequest;
+use super::groups::{Backlog, GroupRequest};
 use super::host::{Decision, Host, Storage};
 use super::links::{FetchResult, Fetcher, NoAnswer};
 use super::logs::StreamRequest;
@@ -39,6 +39,7 @@ impl<H: Host> EventLoop<H> {
                 self.groups.handle_readable(cx, log);
                 self.logs.handle_readable(cx, log);
             } else if let Some((shard, loaded)) = self.caches.poll_loaded() {
+                self.cx.writes.admission.resume(&shard);
                 let cx = &mut self.leader.with(&mut self.cx);
                 match loaded {
                     Ok(()) => self.groups.retry_waiting(cx, &mut self.caches),
@@ -202,20 +203,22 @@ impl<H: Host> EventLoop<H> {
     }
 
     fn execute(&mut self, ticket: Ticket, request: Request) {
-        let (shard, generation) = (request.shard, request.generation);
         let (logs, caches) = (&mut self.logs, &mut self.caches);
         let cx = &mut self.leader.with(&mut self.cx);
+        if request.work.adds_events() {
+            match self.groups.check_backlog(cx, caches, &request.shard) {
+                Ok(Backlog::HasRoom) => {}
+                Ok(Backlog::Loading) => return cx.pause_writes(ticket, request),
+                Err(failure) => return cx.reply(ticket, Err(failure)),
+            }
+        }
+        let (shard, generation) = (request.shard, request.generation);
         let admitted = |request, room| Admitted {
             ticket,
             generation,
             request,
             room,
         };
-        if request.work.adds_events() {
-            if let Err(failure) = self.groups.check_backlog(cx, caches, &shard) {
-                return cx.reply(ticket, Err(failure));
-            }
-        }
         let accepted = match request.work {
             Work::Append(payloads, publishers) => {
                 logs.handle_append(cx, ticket, &shard, generation, &payloads, &publishers)

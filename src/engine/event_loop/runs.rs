@@ -11,6 +11,7 @@ use super::context::{
     BatchWaiter, ClientBatch, Entry, Failure, Request, Run, RunReply, StoredBatch, Ticket, Waiter,
     Work,
 };
+use super::groups::Backlog;
 use super::host::Host;
 use super::internal_fault::internal_fault;
 use super::peers::EndedPeerEntry;
@@ -79,15 +80,9 @@ impl<H: Host> EventLoop<H> {
             self.serve_released();
             let ticket = ticket_of(id);
             if may_take_short_way && self.admits_at_once(ticket, entry) {
-                self.append_entry(ticket, entry);
+                self.append_entry(ticket, request, entry);
             } else {
-                let append = Request {
-                    shard: Arc::clone(&entry.shard),
-                    generation: entry.generation,
-                    work: Work::Append(entry.payloads.clone(), entry.publishers.clone()),
-                    ..*request
-                };
-                self.serve_now(ticket, append);
+                self.serve_now(ticket, request_for(entry, request));
             }
         }
     }
@@ -105,7 +100,7 @@ impl<H: Host> EventLoop<H> {
     }
 
     #[inline]
-    fn append_entry(&mut self, ticket: Ticket, entry: &Entry) {
+    fn append_entry(&mut self, ticket: Ticket, of_run: &Request, entry: &Entry) {
         let cx = &mut self.leader.with(&mut self.cx);
         let Entry {
             shard,
@@ -113,13 +108,26 @@ impl<H: Host> EventLoop<H> {
             payloads,
             publishers,
         } = entry;
-        let has_room = self.groups.check_backlog(cx, &mut self.caches, shard);
-        let appended = has_room.and_then(|()| {
-            self.logs
-                .handle_append(cx, ticket, shard, *generation, payloads, publishers)
-        });
+        let appended = match self.groups.check_backlog(cx, &mut self.caches, shard) {
+            Ok(Backlog::HasRoom) => {
+                self.logs
+                    .handle_append(cx, ticket, shard, *generation, payloads, publishers)
+            }
+            Ok(Backlog::Loading) => return cx.pause_writes(ticket, request_for(entry, of_run)),
+            Err(failure) => Err(failure),
+        };
         if let Err(failure) = appended {
             cx.reply(ticket, Err(failure));
         }
+    }
+}
+
+/// The request with which an entry takes the general way.
+fn request_for(entry: &Entry, of_run: &Request) -> Request {
+    Request {
+        shard: Arc::clone(&entry.shard),
+        generation: entry.generation,
+        work: Work::Append(entry.payloads.clone(), entry.publishers.clone()),
+        ..*of_run
     }
 }

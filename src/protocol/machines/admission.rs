@@ -89,6 +89,8 @@ struct ShardState<T> {
     is_path_stale: bool,
     charged_bytes: usize,
     waiting: VecDeque<Waiting<T>>,
+    /// See [`Admission::pause`].
+    is_paused: bool,
 }
 
 struct Waiting<T> {
@@ -162,6 +164,7 @@ impl<T> Admission<T> {
             is_path_stale: false,
             charged_bytes: 0,
             waiting: VecDeque::new(),
+            is_paused: false,
         });
         if state.path != path {
             // Writes that are stuck on the old path must not keep the shard from the new one.
@@ -174,7 +177,22 @@ impl<T> Admission<T> {
     pub fn has_room(&self, shard: &ShardId) -> bool {
         let state = &self.shards[shard];
         let path = &self.paths[state.path];
-        path.admits(state.charged_bytes) || (state.charged_bytes == 0 && self.has_reserve(path))
+        let fits = path.admits(state.charged_bytes)
+            || (state.charged_bytes == 0 && self.has_reserve(path));
+        fits && !state.is_paused
+    }
+
+    /// Keeps the shard's waiting writes waiting, until [`Self::resume`] or until none is left.
+    pub fn pause(&mut self, shard: &ShardId) {
+        if let Some(state) = self.shards.get_mut(shard) {
+            state.is_paused = !state.waiting.is_empty();
+        }
+    }
+
+    pub fn resume(&mut self, shard: &ShardId) {
+        if let Some(state) = self.shards.get_mut(shard) {
+            state.is_paused = false;
+        }
     }
 
     /// Shards with nothing in flight may go a little beyond a window that has shrunk, or that stuck shards have filled.
@@ -338,6 +356,7 @@ impl<T> Admission<T> {
         self.waiting -= 1;
         self.waiting_bytes.release(path.tenant, oldest.bytes);
         if state.waiting.is_empty() {
+            state.is_paused = false;
             if let Some(position) = path.turns.iter().rposition(|other| **other == *shard) {
                 path.turns.remove(position);
             }
@@ -389,6 +408,24 @@ mod tests {
         assert!(admission.needs_path(&stuck));
         shard_on("b", 0, admission);
         assert!(admission.has_room(&stuck));
+    }
+
+    #[test]
+    fn a_pause_holds_up_one_shard_and_ends_with_its_last_write() {
+        let admission = &mut Admission::new(WINDOW_BYTES);
+        let [paused, other] = [0, 1].map(|number| shard_on("a", number, admission));
+        admission.push(Arc::clone(&paused), 'a', 1, START);
+        admission.push(Arc::clone(&paused), 'b', 1, START);
+        admission.push(other, 'x', 1, START);
+        admission.pause(&paused);
+        assert_eq!(admission.pop_ready(|_| true), Some('x'));
+        assert_eq!(admission.pop_ready(|_| true), None);
+        admission.resume(&paused);
+        assert_eq!(admission.pop_ready(|_| true), Some('a'));
+
+        admission.pause(&paused);
+        assert_eq!(admission.take_overdue(GOAL, START + GOAL), ['b']);
+        assert!(admission.has_room(&paused));
     }
 
     #[test]

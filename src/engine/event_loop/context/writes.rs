@@ -136,6 +136,19 @@ impl<H: Host> Context<H> {
         self.arm_expiry();
     }
 
+    /// Puts an admitted write back at the head of its shard's queue, and pauses that queue.
+    #[cold]
+    pub(crate) fn pause_writes(&mut self, ticket: Ticket, request: Request) {
+        let shard = Arc::clone(&request.shard);
+        self.writes.on_reply(ticket, false, self.mono);
+        let later = self.writes.admission.take(&shard);
+        self.writes.admission.set_path(&shard, self.path_of(&shard));
+        for (ticket, request) in [(ticket, request)].into_iter().chain(later) {
+            self.defer_write(ticket, request);
+        }
+        self.writes.admission.pause(&shard);
+    }
+
     /// The next write that has waited and for which there is room and time now.
     pub(crate) fn poll_waiting_write(&mut self) -> Option<(Ticket, Request)> {
         if self.writes.admission.waiting() == 0 {

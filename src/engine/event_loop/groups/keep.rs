@@ -22,6 +22,13 @@ use crate::throttle::Throttle;
 /// How often a core says that it refuses publishes.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
 
+/// Why a write is not refused for its shard's backlog.
+pub(crate) enum Backlog {
+    HasRoom,
+    /// The backlog may be full. The write has to wait for [`Caches::poll_loaded`], until the groups' positions are read.
+    Loading,
+}
+
 #[derive(Default)]
 pub(super) struct Keeping {
     by_log: NameMap<LogRef, Kept>,
@@ -134,10 +141,10 @@ impl Groups {
         cx: &mut Leading<impl Host>,
         caches: &mut Caches,
         shard: &Arc<ShardId>,
-    ) -> Result<(), Failure> {
+    ) -> Result<Backlog, Failure> {
         match cx.queue_settings(shard).max_backlog_bytes {
             Some(limit) => self.check_limit(cx, caches, shard, limit),
-            None => Ok(()),
+            None => Ok(Backlog::HasRoom),
         }
     }
 
@@ -147,24 +154,33 @@ impl Groups {
         caches: &mut Caches,
         shard: &Arc<ShardId>,
         limit: u64,
-    ) -> Result<(), Failure> {
+    ) -> Result<Backlog, Failure> {
         if !cx.is_leader(shard) {
             // The append refuses it.
-            return Ok(());
+            return Ok(Backlog::HasRoom);
         }
         let log = cx.main_log(shard)?;
         let bytes = self.keeping.backlog_bytes(cx, log);
         if bytes.is_some_and(|bytes| bytes < limit) {
-            return Ok(());
+            return Ok(Backlog::HasRoom);
         }
         let kept = self.keeping.by_log.get(&log);
         if bytes.is_none() || kept.is_some_and(|kept| kept.is_outdated) {
             self.update_kept(cx, caches, shard, log);
         }
-        // While a new leader reads the positions, it takes publishes rather than fail them all.
-        let bytes = self.keeping.backlog_bytes(cx, log).unwrap_or(0);
+        let Some(bytes) = self.keeping.backlog_bytes(cx, log) else {
+            // No backlog is larger than its log. If the positions cannot be read at all, waiting would not help.
+            let must_wait = cx.storage.stored_bytes(log) >= limit
+                && cx.open_generation(shard).is_some()
+                && load_logs(cx, caches, shard) == Ok(false);
+            return Ok(if must_wait {
+                Backlog::Loading
+            } else {
+                Backlog::HasRoom
+            });
+        };
         let Some(kept) = self.keeping.by_log.get_mut(&log).filter(|_| bytes >= limit) else {
-            return Ok(());
+            return Ok(Backlog::HasRoom);
         };
         let full = *kept.refusal.get_or_insert_with(|| {
             let first = &kept.first;

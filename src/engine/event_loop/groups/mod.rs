@@ -44,6 +44,7 @@ use super::context::{
 use super::host::{Decision, Host, Storage};
 use super::replication::Leading;
 
+pub(super) use keep::Backlog;
 pub(super) use tally::GroupTally;
 
 /// Requests of one core that wait for the logs of their groups, and for how long.
