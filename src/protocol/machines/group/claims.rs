@@ -13,7 +13,7 @@ use super::{GroupRefusal, Member};
 use crate::machines::MonoTime;
 
 /// A restored claim lasts at least this long, or for the default time of a claim if that is shorter. Its member could
-/// not extend it while the shard had no leader.
+/// not extend it while the shard had no leader. A claim also lasts this long after a failed write of the position.
 const GRACE: Duration = Duration::from_secs(10);
 /// The `Member::session` of a restored claim, which no connection has.
 const EARLIER_SESSION: u64 = u64::MAX;
@@ -228,6 +228,20 @@ impl Group {
         DeliveryState::Claimed {
             until: now + left.max(GRACE.min(self.limits.claim)),
             member,
+        }
+    }
+
+    /// Call it when the position could not be stored. Members then repeat one ack instead of sending the next ones, and
+    /// the records that they have finished must not use up their attempts meanwhile.
+    pub(super) fn prolong_claims(&mut self, now: MonoTime) {
+        let until = now + GRACE;
+        let expiring = self.due.range(..(until, 0)).map(|(_, offset)| *offset);
+        for offset in Vec::from_iter(expiring) {
+            let state = self.delivery(offset).map(|delivery| &delivery.state);
+            if let Some(DeliveryState::Claimed { member, .. }) = state {
+                let member = member.clone();
+                self.set_state(offset, DeliveryState::Claimed { until, member });
+            }
         }
     }
 

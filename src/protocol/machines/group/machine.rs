@@ -286,11 +286,14 @@ impl Group {
             .min()
     }
 
-    /// Whether the group should be dropped from memory: it has no claims or pending work, and either does not exist or
-    /// has had no recent request.
+    /// Whether the group should be dropped from memory: it has no claims, delays or pending work, and either does not
+    /// exist or has had no recent request.
     pub fn is_idle(&self, now: MonoTime) -> bool {
         let exists = self.exists() || self.held() > 0;
+        // A record that finds the list of dead letters full is put off again and again, which is no reason to stay.
+        let soon = now + self.limits.write_retry;
         (!exists || now.since(self.last_asked) >= self.limits.idle)
+            && self.due.last().is_none_or(|(at, _)| *at <= soon)
             && self.is_still()
             && !self.cursor.has_progress
             && self.describe().in_flight == 0

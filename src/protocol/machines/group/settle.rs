@@ -461,6 +461,7 @@ impl Group {
                     || (self.defers_acks && position != self.cursor.committed);
                 self.cursor.is_dirty = true;
                 self.cursor.retry_at = Some(now + self.limits.write_retry);
+                self.prolong_claims(now);
             }
         }
         for (ticket, after) in waiters {

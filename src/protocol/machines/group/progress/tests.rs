@@ -4,6 +4,7 @@ use super::super::entry::{dead_key, restore};
 use super::super::tests::Rig;
 use super::super::{DeadEntry, GroupAction, GroupOp, GroupReply, Poll, SeekTo};
 use super::*;
+use crate::machines::cache::CacheFailure;
 
 #[test]
 fn a_record_that_fails_once_in_each_hourly_run_becomes_a_dead_letter() {
@@ -28,6 +29,38 @@ fn a_group_stays_in_memory_while_a_claim_stands() {
     }));
     rig.pass(1_700_000);
     assert!(!rig.group.is_idle(rig.now));
+}
+
+#[test]
+fn a_group_stays_in_memory_while_a_record_waits_for_its_retry() {
+    let mut rig = Rig::new(1);
+    rig.poll(1);
+    rig.nack(0, 1, 3600);
+    rig.pass(3_500_000);
+    assert!(!rig.group.is_idle(rig.now));
+    rig.pass(100_000);
+    assert!(rig.group.is_idle(rig.now));
+}
+
+#[test]
+fn claims_do_not_expire_while_the_position_cannot_be_stored() {
+    let mut rig = Rig::new(2);
+    rig.poll(2);
+    rig.group.on_request(rig.now, 1, GroupOp::Ack { offset: 0 });
+    for _ in 0..100 {
+        let write = GroupAction::WriteCursor { position: Some(1) };
+        assert_eq!(rig.group.poll_action(), Some(write));
+        let failure = Err(CacheFailure::QuorumTimeout);
+        rig.group.on_cursor_written(rig.now, failure);
+        while rig.group.poll_action().is_some() {}
+        rig.now = rig.now + Duration::from_secs(1);
+        rig.group.on_time(rig.now);
+    }
+    rig.run();
+    rig.pass(8000);
+    assert_eq!(rig.poll(1), []);
+    rig.pass(2000);
+    assert_eq!(rig.poll(1), [(1, 2, 0)]);
 }
 
 #[test]
