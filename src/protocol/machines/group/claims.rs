@@ -13,7 +13,7 @@ use super::{GroupRefusal, Member};
 use crate::machines::MonoTime;
 
 /// A restored claim lasts at least this long, or for the default time of a claim if that is shorter. Its member could
-/// not extend it while the shard had no leader. A claim also lasts this long after a failed write of the position.
+/// not extend it while the shard had no leader. A claim also lasts at least this long after a failed write of the position.
 const GRACE: Duration = Duration::from_secs(10);
 /// The `Member::session` of a restored claim, which no connection has.
 const EARLIER_SESSION: u64 = u64::MAX;
@@ -234,8 +234,10 @@ impl Group {
     /// Call it when the position could not be stored. Members then repeat one ack instead of sending the next ones, and
     /// the records that they have finished must not use up their attempts meanwhile.
     pub(super) fn prolong_claims(&mut self, now: MonoTime) {
-        let until = now + GRACE;
-        let expiring = self.due.range(..(until, 0)).map(|(_, offset)| *offset);
+        let soon = now + GRACE;
+        // Each repeated ack may fail again at once. With this margin, those failures find no claim left to prolong.
+        let until = soon + GRACE;
+        let expiring = self.due.range(..(soon, 0)).map(|(_, offset)| *offset);
         for offset in Vec::from_iter(expiring) {
             let state = self.delivery(offset).map(|delivery| &delivery.state);
             if let Some(DeliveryState::Claimed { member, .. }) = state {

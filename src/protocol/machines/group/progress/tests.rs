@@ -1,3 +1,4 @@
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::super::entry::{dead_key, restore};
@@ -59,8 +60,29 @@ fn claims_do_not_expire_while_the_position_cannot_be_stored() {
     rig.run();
     rig.pass(8000);
     assert_eq!(rig.poll(1), []);
-    rig.pass(2000);
+    rig.pass(12_000);
     assert_eq!(rig.poll(1), [(1, 2, 0)]);
+}
+
+/// Members repeat a failed ack at once, so the work for each failure must not grow with the claims.
+#[test]
+fn failures_in_quick_succession_prolong_each_claim_once() {
+    let mut rig = Rig::new(100);
+    rig.poll(100);
+    rig.pass(25_000);
+    let mut deadlines = BTreeSet::new();
+    for ticket in 0..50 {
+        let ack = GroupOp::Ack { offset: 0 };
+        rig.group.on_request(rig.now, ticket, ack);
+        let write = GroupAction::WriteCursor { position: Some(1) };
+        assert_eq!(rig.group.poll_action(), Some(write));
+        let failure = Err(CacheFailure::QuorumTimeout);
+        rig.group.on_cursor_written(rig.now, failure);
+        while rig.group.poll_action().is_some() {}
+        deadlines.extend(rig.group.due.iter().map(|(at, _)| *at));
+        rig.now = rig.now + Duration::from_millis(10);
+    }
+    assert_eq!(deadlines.len(), 1);
 }
 
 #[test]
