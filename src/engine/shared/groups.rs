@@ -69,26 +69,28 @@ struct Reports {
 }
 
 impl Reports {
-    fn has_group(&self, stream: u64, name: &str) -> bool {
-        let known = self.known.get(&stream).and_then(|groups| groups.get(name));
-        known.is_some_and(|known| !known.sighting.is_deleted)
-    }
-
-    fn note(&mut self, stream: u64, name: &Arc<str>, new: Known) {
+    /// Keeps the later sighting. Returns whether that has added the group, or brought it back after a deletion.
+    fn note(&mut self, stream: u64, name: &Arc<str>, new: Known) -> bool {
+        let exists = !new.sighting.is_deleted;
         match self
             .known
             .get_mut(&stream)
             .and_then(|groups| groups.get_mut(name))
         {
-            Some(known) if known.sighting < new.sighting => *known = new,
+            Some(known) if known.sighting < new.sighting => {
+                let was_deleted = known.sighting.is_deleted;
+                *known = new;
+                exists && was_deleted
+            }
             None if self.known_count < MAX_SIGHTINGS => {
                 self.known
                     .entry(stream)
                     .or_default()
                     .insert(Arc::clone(name), new);
                 self.known_count += 1;
+                exists
             }
-            Some(_) | None => {}
+            Some(_) | None => false,
         }
     }
 }
@@ -98,11 +100,7 @@ pub(crate) struct GroupDirectory(Mutex<Reports>);
 
 impl GroupDirectory {
     pub(crate) fn publish(&self, core: u16, groups: CoreGroups, now: Instant) {
-        let has_new_group = groups.names.iter().any(|(stream, names)| {
-            let reports = lock(&self.0);
-            names.keys().any(|name| !reports.has_group(*stream, name))
-        });
-        self.note_names(&groups.names, now);
+        let has_new_group = self.note_names(&groups.names, now);
         let mut reports = lock(&self.0);
         reports.has_new_group |= has_new_group;
         let earlier = reports.cores.insert(core, Arc::new(groups));
@@ -116,8 +114,9 @@ impl GroupDirectory {
         std::mem::take(&mut lock(&self.0).has_new_group)
     }
 
-    /// Takes the list of a core or of another broker.
-    pub(crate) fn note_names(&self, names: &GroupNames, now: Instant) {
+    /// Takes the list of a core or of another broker. Returns whether it has brought a new group.
+    pub(crate) fn note_names(&self, names: &GroupNames, now: Instant) -> bool {
+        let mut has_new_group = false;
         for (stream, groups) in names {
             let mut reports = lock(&self.0);
             for (name, &sighting) in groups {
@@ -126,9 +125,10 @@ impl GroupDirectory {
                     until: now + SIGHTING_LASTS,
                     deleted_in: None,
                 };
-                reports.note(*stream, name, known);
+                has_new_group |= reports.note(*stream, name, known);
             }
         }
+        has_new_group
     }
 
     /// Keeps earlier sightings of a deleted group from bringing it back as one that has yet to poll the stream.
@@ -317,6 +317,29 @@ mod tests {
         assert_eq!(directory.names_of(7).len(), 1);
         directory.forget_old(now + SIGHTING_LASTS);
         assert!(directory.names_of(7).is_empty());
+    }
+
+    #[test]
+    fn a_group_is_new_once_and_never_while_the_directory_has_no_room_for_it() {
+        let (directory, now) = (GroupDirectory::default(), Instant::now());
+        let brings_new_group = |names| {
+            let groups = CoreGroups {
+                names,
+                ..CoreGroups::default()
+            };
+            directory.publish(0, groups, now);
+            directory.take_new_group()
+        };
+        lock(&directory.0).known_count = MAX_SIGHTINGS;
+        assert!(!brings_new_group(seen(1)));
+        directory.forget_old(now);
+        assert!(brings_new_group(seen(2)));
+        assert!(!brings_new_group(seen(3)));
+
+        let shard = Arc::new(crate::event_loop::shard_of(&storage_uring::sim::name(0)).unwrap());
+        directory.note_deletion(7, &(shard, "billing".into()), 4, now);
+        assert!(!brings_new_group(seen(3)));
+        assert!(brings_new_group(seen(5)));
     }
 
     #[test]
