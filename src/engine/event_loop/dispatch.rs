@@ -203,7 +203,8 @@ impl<H: Host> EventLoop<H> {
     }
 
     fn execute(&mut self, ticket: Ticket, request: Request) {
-        let (logs, caches) = (&mut self.logs, &mut self.caches);
+        let logs = &mut self.logs;
+        let caches = &mut self.caches;
         let cx = &mut self.leader.with(&mut self.cx);
         if request.work.adds_events() {
             match self.groups.check_backlog(cx, caches, &request.shard) {
@@ -212,7 +213,8 @@ impl<H: Host> EventLoop<H> {
                 Err(failure) => return cx.reply(ticket, Err(failure)),
             }
         }
-        let (shard, generation) = (request.shard, request.generation);
+        let shard = request.shard;
+        let generation = request.generation;
         let admitted = |request, room| Admitted {
             ticket,
             generation,
