@@ -1,6 +1,8 @@
 #!/usr/bin/env python3
 """Runs the Python examples of docs/clients.md in the situations for which the page gives them.
 
+The parts on errors also run the worker of docs/groups.md.
+
 tests/acceptance/first_week.py DIRECTORY_OF_THE_PROGRAMS [PART...]
 
 It needs the published Python client, and etcd on the PATH. run.sh runs the page's first example.
@@ -15,6 +17,7 @@ import socket
 import subprocess
 import sys
 import textwrap
+import time
 from pathlib import Path
 
 from local import PATIENCE_S, ROOT, local, until
@@ -23,20 +26,24 @@ EVENTS, WIDE = "stream/t1/default/events", "stream/t1/default/sharded"
 SHARDS = 6
 PREAMBLE = """\
 from examples import *
-EVENTS, WIDE, CACHE = (("t1", "default", name) for name in ("events", "sharded", "primary"))
+EVENTS, WIDE, JOBS, CACHE = (("t1", "default", name) for name in ("events", "sharded", "jobs", "primary"))
 def show(record):
     print(bytes(record.payload).decode())
 if __name__ == "__main__":
 """
 
 
+def python_blocks(page):
+    return re.findall(r"(?ms)^```python\n(.*?)^```", (ROOT / "docs" / page).read_text())
+
+
 @contextlib.contextmanager
-def program(c, body):
+def program(c, body, stderr=None):
     """Runs `body` as a main program that has imported the examples."""
     path = c.work / f"program_{len(c.children)}.py"
     path.write_text(PREAMBLE + textwrap.indent(textwrap.dedent(body), "    "))
     # A session of its own, so that the processes of a pool end with it.
-    process = c.start(f'exec "{sys.executable}" -u {path.name}', stderr=None, bufsize=0, start_new_session=True)
+    process = c.start(f'exec "{sys.executable}" -u {path.name}', stderr=stderr, bufsize=0, start_new_session=True)
     try:
         yield process
     finally:
@@ -55,6 +62,13 @@ def read_lines(process, count):
     return [next_line(process) for _ in range(count)]
 
 
+def skip_to(process, text):
+    """Reads up to a line that contains `text`."""
+    deadline = time.monotonic() + PATIENCE_S
+    while text not in (line := next_line(process)):
+        assert time.monotonic() < deadline, f"the program still prints: {line}"
+
+
 def publish(c, stream, first, count):
     """Publishes numbers, each of which is its own key, and returns them."""
     numbers = [str(number) for number in range(first, first + count)]
@@ -69,14 +83,34 @@ def start_broker(c, node, command):
     return broker
 
 
-def take_over_brokers(c):
+def take_over_brokers(c, edit=lambda index, command: command):
     """With a catalog file, `cluster up` ends when a broker does. Restarts them without it, and returns the first."""
     nodes = c.facts["nodes"]
     commands = [Path(f"/proc/{node['pid']}/cmdline").read_text().split("\0")[:-1] for node in nodes]
     c.process.terminate()
     assert c.process.wait(PATIENCE_S) == 0
-    first, *_ = [start_broker(c, node, command) for node, command in zip(nodes, commands)]
+    first, *_ = [start_broker(c, node, edit(index, commands[index])) for index, node in enumerate(nodes)]
     return first
+
+
+def chain_redirects(c, stream):
+    """Declares a stream whose leader is one redirect too far from the first broker, and returns that broker.
+
+    Each broker's catalog names the next broker as the leader. To a client, that looks like a leader that changes
+    again and again during one call.
+    """
+    catalog = Path(c.facts["dir"], "catalog.toml")
+    ids = [node["node_id"] for node in c.facts["nodes"]]
+    name = f'tenant = "t1"\nnamespace = "default"\nname = "{stream}"'
+
+    def with_own_catalog(index, command):
+        leader = ids[min(index + 1, len(ids) - 1)]
+        own = catalog.with_name(f"catalog-{index}.toml")
+        assignment = f'[[assignment]]\nkind = "stream"\n{name}\nleader = "{leader}"'
+        own.write_text(f"{catalog.read_text()}\n[[stream]]\n{name}\n\n{assignment}\n")
+        return [str(own) if word == str(catalog) else word for word in command]
+
+    return take_over_brokers(c, with_own_catalog)
 
 
 def restart_at_new_address(c, broker):
@@ -201,15 +235,53 @@ def failover(c):
             missing.discard(next_line(worker))
 
 
-PARTS = {part.__name__: part for part in (processes, timeouts, interrupt, addresses, failover)}
+def redirects(c):
+    """The loops outlast the errors to which the client gives no class, among them its limit of three redirects."""
+    entry_broker = chain_redirects(c, "jobs")
+    loops = [
+        "for item in records(JOBS): show(item.event)",
+        "work(JOBS, 'g', show)",
+        "import queue_example; queue_example.work()",
+    ]
+    with contextlib.ExitStack() as stack:
+        readers = [stack.enter_context(program(c, loop, stderr=subprocess.STDOUT)) for loop in loops]
+        for reader in readers:
+            # A traceback would name the error only once.
+            skip_to(reader, "still being redirected")
+            skip_to(reader, "still being redirected")
+        entry_broker.terminate()
+        assert entry_broker.wait(PATIENCE_S) == 0
+        with c.client(node=-1) as client:
+            client.publish("t1", "default", "jobs", b"the job")
+        for reader in readers:
+            skip_to(reader, "the job")
+
+
+def refusals(c):
+    """An error that no retry can cure ends each loop."""
+    for loop in (
+        "next(records(EVENTS))",
+        "work(EVENTS, 'g', show)",
+        "next(changes(CACHE, felix.CacheWatchFilter.key('k')))",
+        "import queue_example; queue_example.work()",
+    ):
+        with program(c, f"os.environ['FELIX_AUTH_TOKEN'] = 'not.a.token'; {loop}", stderr=subprocess.PIPE) as reader:
+            _, errors = reader.communicate(timeout=PATIENCE_S)
+            assert reader.returncode == 1 and b"AuthError" in errors, errors
+
+
+PARTS = {part.__name__: part for part in (processes, timeouts, interrupt, addresses, failover, redirects, refusals)}
 
 
 def main(programs, *parts):
-    _, *examples = re.findall(r"(?ms)^```python\n(.*?)^```", (ROOT / "docs/clients.md").read_text())
+    _, *examples = python_blocks("clients.md")
     for name in parts or PARTS:
         with local(programs) as c:
             (c.work / "examples.py").write_text("\n".join(examples))
-            c.up(f"--nodes 3 --shards {SHARDS} --catalog {'etcd' if name == 'failover' else 'file'}")
+            (c.work / "queue_example.py").write_text(python_blocks("groups.md")[0])
+            nodes = 5 if name == "redirects" else 3
+            catalog = "etcd" if name == "failover" else "file"
+            c.up(f"--nodes {nodes} --shards {SHARDS} --catalog {catalog}")
             PARTS[name](c)
         print(f"ok: {name}", flush=True)
 
