@@ -10,6 +10,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PATIENCE_S = 300
+# For a process to end once its test has failed. A publisher, for one, may be waiting for room in a queue.
+GRACE_S = 30
 
 
 def until(holds, what):
@@ -45,6 +47,19 @@ class Local:
         assert process.returncode == status and says in errors.decode(), (script, process.returncode, printed, errors)
         return printed
 
+    def end_children(self, patience_s):
+        """Ends every process, the newest first. Returns the commands of those that had to be killed."""
+        killed = []
+        for child in reversed(self.children):
+            child.terminate()
+            try:
+                child.wait(patience_s)
+            except subprocess.TimeoutExpired:
+                child.kill()
+                child.wait()
+                killed.append(child.args)
+        return killed
+
     def replaceable_leader(self, shard):
         """Returns the node that leads `shard`, once an in-sync replica could take over from it."""
         state = {}
@@ -70,7 +85,8 @@ def local(programs):
         site = Local(programs, work)
         try:
             yield site
-        finally:
-            for child in reversed(site.children):
-                child.terminate()
-                child.wait(PATIENCE_S)
+        except BaseException:
+            site.end_children(GRACE_S)
+            raise
+        killed = site.end_children(PATIENCE_S)
+        assert not killed, f"these did not end when asked to: {killed}"

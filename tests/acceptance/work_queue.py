@@ -118,10 +118,9 @@ class Load:
         self.c = c
         self.jobs = jobs
         self.padding = b"x" * (TOTAL_BYTES // jobs)
-        self.workers = []
+        self.workers = {}  # by the paths of their logs
         self.publisher = None
         (c.work / "finished").touch()
-        (c.work / "workers.log").touch()
         (c.work / "worker.py").write_text(WORKER)
 
     def publish(self, numbers):
@@ -134,14 +133,18 @@ class Load:
         """While the file `slow` exists, jobs take so long that they outlast the faults."""
         (self.c.work / "slow").touch()
         job_s = min(WORKERS * SLOW_RUN_S / self.jobs, 0.1)
-        command = f'exec "{sys.executable}" worker.py {job_s} 2>> workers.log'
-        self.workers = [self.c.start(command) for _ in range(WORKERS)]
+        for number in range(WORKERS):
+            log = self.c.work / f"worker-{number}.log"
+            with log.open("wb") as file:
+                self.workers[log] = self.c.start(f'exec "{sys.executable}" worker.py {job_s}', stderr=file)
 
     def finished(self):
         """The shard, offset and number of each job that has ended, in that order."""
-        log = (self.c.work / "workers.log").read_text()
-        assert all(worker.poll() is None for worker in self.workers), log[-2000:]
-        assert not re.search(r"(?m)^[\w.]+Error: .*(?<!as planned)\n", log), log[-2000:]
+        for path, worker in self.workers.items():
+            status, log = worker.poll(), path.read_text()
+            assert status is None, f"{log[-1000:]}\na worker has ended with status {status}"
+            unplanned = re.findall(r"(?m)^[\w.]+Error: .*(?<!as planned)\n", log)
+            assert not unplanned, unplanned
         assert self.publisher.poll() in (None, 0), "the publisher has failed"
         lines = (self.c.work / "finished").read_bytes().split(b"\n")[:-1]
         return [tuple(map(int, line.split())) for line in lines]
@@ -167,7 +170,7 @@ class Load:
         return len(finished) - self.jobs
 
     def stop_workers(self):
-        for worker in self.workers:
+        for worker in self.workers.values():
             worker.terminate()
             worker.wait(PATIENCE_S)
 
