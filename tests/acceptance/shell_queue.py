@@ -46,7 +46,8 @@ def several_members(c):
     """
     command = f"felix-uring consume {stream} --group g --exec '{job}' || true; cat done-* | wc -l"
     members = [c.start(command) for _ in range(4)]
-    assert [int(member.communicate(timeout=PATIENCE_S)[0]) for member in members] == [90] * 4
+    done_at_exits = [int(member.communicate(timeout=PATIENCE_S)[0]) for member in members]
+    assert done_at_exits == [90] * 4, done_at_exits
     assert not (c.work / "overlap").exists()
     for shard in range(3):
         offsets = [int(line) for line in (c.work / f"done-{shard}").read_text().split()]

@@ -17,6 +17,7 @@ use felix_uring_protocol::wire::client::Message;
 use futures_util::future::join;
 
 use super::claims::Job;
+use super::queue::GroupProgress;
 use super::Worker;
 use crate::data::print::Record;
 
@@ -44,7 +45,7 @@ impl Worker<'_> {
     /// Without `--follow`, returns when the group has nothing more for this worker below the shard's present end.
     pub(super) async fn fetch(&self, shard: u32) {
         let mut end = None;
-        let mut position = None;
+        let mut progress = GroupProgress::default();
         loop {
             let drain = async |broker: &Connection, outage: &Outage| {
                 self.drain(broker, outage, shard, &mut end).await
@@ -65,7 +66,7 @@ impl Worker<'_> {
                 tokio::time::sleep_until(due.into()).await;
                 continue;
             }
-            match Box::pin(self.is_held_up(shard, end.unwrap_or(0), &mut position)).await {
+            match Box::pin(self.is_held_up(shard, end.unwrap_or(0), &mut progress)).await {
                 Ok(true) => self.pause(SHORTEST_PAUSE).await,
                 Ok(false) => return,
                 Err(fault) => return self.shared.fail(fault),

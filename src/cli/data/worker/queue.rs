@@ -1,7 +1,7 @@
 //! What a worker does differently on a stream with queue settings. They can change while it runs, so it asks for them
 //! whenever it needs them: after a failed job, and before it leaves a shard.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use felix_uring_client::{request, Attempt, Client, Fault};
 use felix_uring_protocol::machines::group::GroupLimits;
@@ -11,6 +11,30 @@ use felix_uring_protocol::wire::client::Message;
 
 use super::claims::{Finished, Outcome, Retry};
 use super::Worker;
+
+/// How long a worker waits for the position of a group that has no record in flight. A position that cannot be stored,
+/// as on a full disk, never reaches the end.
+const POSITION_PATIENCE: Duration = Duration::from_secs(5);
+
+/// What a worker has seen of an ordered group in one shard.
+#[derive(Default)]
+pub(super) struct GroupProgress {
+    position: u64,
+    /// When the position last moved, or a record was last in flight or waiting for a retry.
+    active_at: Option<Instant>,
+}
+
+impl GroupProgress {
+    /// Whether the group may still be at work below `end`.
+    fn is_unfinished(&mut self, now: Instant, info: &GroupInfo, end: u64) -> bool {
+        let position = info.committed.unwrap_or(0);
+        // Between two batches of another member nothing is in flight, and the position moves only once it is durable.
+        if position != self.position || info.in_flight + info.owed > 0 {
+            (self.position, self.active_at) = (position, None);
+        }
+        position < end && now - *self.active_at.get_or_insert(now) < POSITION_PATIENCE
+    }
+}
 
 /// The settings of the group. A broker before 0.7.0 has none but the duration of a claim.
 pub(in crate::data) async fn ask_defaults(
@@ -60,21 +84,18 @@ impl Worker<'_> {
     }
 
     /// Whether an ordered group may have records below `end` that a poll did not get only because another member's batch
-    /// or a delayed record came first. `last_position` is the group's position at the previous call.
+    /// or a delayed record came first.
     pub(super) async fn is_held_up(
         &self,
         shard: u32,
         end: u64,
-        last_position: &mut Option<u64>,
+        progress: &mut GroupProgress,
     ) -> Attempt<bool> {
         if !ask_defaults(self.client, self.group, shard).await?.ordered {
             return Ok(false);
         }
         let info: GroupInfo = self.client.call(shard, &self.describe(shard)).await?;
-        let position = info.committed.unwrap_or(0);
-        // Between two batches of another member nothing is in flight, but the position has moved.
-        let has_moved = last_position.replace(position) != Some(position);
-        Ok(position < end && (has_moved || info.in_flight + info.owed > 0))
+        Ok(progress.is_unfinished(Instant::now(), &info, end))
     }
 
     pub(super) fn describe(&self, shard: u32) -> GroupDescribe {
@@ -93,6 +114,37 @@ impl Worker<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn group_at(position: u64, in_flight: u64) -> GroupInfo {
+        GroupInfo {
+            committed: Some(position),
+            tail: 10,
+            in_flight,
+            owed: 0,
+            dead_letters: 0,
+            request_id: 0,
+        }
+    }
+
+    #[test]
+    fn a_worker_stays_while_the_ack_of_another_is_being_stored() {
+        let (mut progress, start) = (GroupProgress::default(), Instant::now());
+        let at = |ms| start + Duration::from_millis(ms);
+        assert!(progress.is_unfinished(at(0), &group_at(3, 1), 10));
+        assert!(progress.is_unfinished(at(60_000), &group_at(3, 1), 10));
+        assert!(progress.is_unfinished(at(60_050), &group_at(3, 0), 10));
+        assert!(progress.is_unfinished(at(60_100), &group_at(3, 0), 10));
+        assert!(!progress.is_unfinished(at(60_150), &group_at(10, 0), 10));
+    }
+
+    #[test]
+    fn a_worker_leaves_a_group_whose_position_stands_still() {
+        let (mut progress, start) = (GroupProgress::default(), Instant::now());
+        let at = |periods| start + POSITION_PATIENCE * periods;
+        assert!(progress.is_unfinished(at(0), &group_at(3, 0), 10));
+        assert!(progress.is_unfinished(at(1), &group_at(4, 0), 10));
+        assert!(!progress.is_unfinished(at(2), &group_at(4, 0), 10));
+    }
 
     #[test]
     fn the_stream_decides_a_delay_unless_an_outage_needs_a_longer_one() {
