@@ -30,9 +30,11 @@ impl GroupProgress {
         let position = info.committed.unwrap_or(0);
         // Between two batches of another member nothing is in flight, and the position moves only once it is durable.
         if position != self.position || info.in_flight + info.owed > 0 {
-            (self.position, self.active_at) = (position, None);
+            self.position = position;
+            self.active_at = None;
         }
-        position < end && now - *self.active_at.get_or_insert(now) < POSITION_PATIENCE
+        let active_at = *self.active_at.get_or_insert(now);
+        position < end && now - active_at < POSITION_PATIENCE
     }
 }
 
@@ -128,7 +130,8 @@ mod tests {
 
     #[test]
     fn a_worker_stays_while_the_ack_of_another_is_being_stored() {
-        let (mut progress, start) = (GroupProgress::default(), Instant::now());
+        let mut progress = GroupProgress::default();
+        let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         assert!(progress.is_unfinished(at(0), &group_at(3, 1), 10));
         assert!(progress.is_unfinished(at(60_000), &group_at(3, 1), 10));
@@ -139,7 +142,8 @@ mod tests {
 
     #[test]
     fn a_worker_leaves_a_group_whose_position_stands_still() {
-        let (mut progress, start) = (GroupProgress::default(), Instant::now());
+        let mut progress = GroupProgress::default();
+        let start = Instant::now();
         let at = |periods| start + POSITION_PATIENCE * periods;
         assert!(progress.is_unfinished(at(0), &group_at(3, 0), 10));
         assert!(progress.is_unfinished(at(1), &group_at(4, 0), 10));
