@@ -174,6 +174,13 @@ impl Env {
         self.etcd_in(after_us, due);
     }
 
+    /// Lets no further change reach a broker for `ms`. What its watch has sent already arrives as usual.
+    pub(crate) fn delay_watch(&mut self, node: usize, ms: u64) {
+        if let Some(watch) = &mut self.etcd.brokers[node].watch {
+            watch.ready_us = self.now_us + ms * 1000;
+        }
+    }
+
     /// Stops delivering a broker's watch, without telling the broker that it has ended.
     pub(crate) fn silence_watch(&mut self, node: usize) {
         self.etcd.brokers[node].watch = None;

@@ -24,7 +24,7 @@ scenarios! {
 
 const VALUE_BYTES: usize = 3_700;
 /// With so many keys, a hand-over waits for the load.
-const LARGE: u64 = 100;
+pub(super) const LARGE: u64 = 100;
 
 impl World {
     /// Sends a request to the cache's leader, and returns its answer and how many milliseconds that took.
@@ -42,7 +42,7 @@ impl World {
         (answer, (self.env.now_us - sent_us) / 1000)
     }
 
-    fn fill_cache(&mut self, keys: u64) {
+    pub(super) fn fill_cache(&mut self, keys: u64) {
         self.boot_all();
         for key in 0..keys {
             self.put_value(&key.to_string(), unmarked_record(key, VALUE_BYTES));

@@ -46,6 +46,7 @@ mod networks;
 mod overload;
 mod promises;
 mod recovery;
+mod redirects;
 mod replication;
 mod reuse;
 mod runs;
@@ -70,6 +71,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
         .chain(overload::ALL)
         .chain(promises::ALL)
         .chain(recovery::ALL)
+        .chain(redirects::ALL)
         .chain(reuse::ALL)
         .chain(runs::ALL)
         .chain(stalls::ALL)

@@ -52,7 +52,7 @@ const SEARCH_READ_BYTES: usize = 16 << 10;
 const LIST_BYTES: usize = 1 << 20;
 
 /// Tenant, namespace and stream; then the shard if it is named, and the key.
-struct Address<'a>([&'a str; 3], Option<u32>, Option<&'a [u8]>);
+pub(super) struct Address<'a>([&'a str; 3], Option<u32>, Option<&'a [u8]>);
 
 macro_rules! address {
     ($m:ident, $shard:expr, $key:expr) => {
@@ -60,15 +60,34 @@ macro_rules! address {
     };
 }
 
-impl Address<'_> {
-    fn resolve<'r>(
-        &self,
-        routes: &'r RouteTable,
-        identity: &Identity,
-        action: Action,
-    ) -> Result<&'r ShardRoute, Refusal> {
+impl<'a> Address<'a> {
+    /// Where a request goes, the right that it needs, and its id. `None` if [`Stream::at_leader`] does not serve it.
+    pub(super) fn of(request: &'a Request) -> Option<(Self, Action, u64)> {
+        let (read, write) = (Action::StreamSubscribe, Action::StreamPublish);
+        Some(match request {
+            Request::PublishIf(m) => (
+                address!(m, m.shard, m.key.as_ref().map(Blob::as_ref)),
+                write,
+                m.request_id,
+            ),
+            Request::Commit(m) => (
+                address!(m, m.shard, Some(&m.entity_key.0)),
+                write,
+                m.request_id,
+            ),
+            Request::StateGet(m) => (
+                address!(m, m.shard, Some(&m.entity_key.0)),
+                read,
+                m.request_id,
+            ),
+            Request::StreamRead(m) => (address!(m, Some(m.shard), None), read, m.request_id),
+            Request::OffsetForTime(m) => (address!(m, Some(m.shard), None), read, m.request_id),
+            _ => return None,
+        })
+    }
+
+    pub(super) fn shard<'r>(&self, routes: &'r RouteTable) -> Result<&'r ShardRoute, Refusal> {
         let &Self([tenant, namespace, stream], shard, key) = self;
-        identity.authorize(action, Resource::stream(tenant, namespace, stream))?;
         let route = found(routes.stream(tenant, namespace, stream))?;
         shard_at(
             route,
@@ -129,28 +148,11 @@ impl<H: Host> Stream<'_, H> {
         identity: &Identity,
         request: &Request,
     ) -> Result<(), Refusal> {
-        let (read, write) = (Action::StreamSubscribe, Action::StreamPublish);
-        let (address, action, request_id) = match request {
-            Request::PublishIf(m) => (
-                address!(m, m.shard, m.key.as_ref().map(Blob::as_ref)),
-                write,
-                m.request_id,
-            ),
-            Request::Commit(m) => (
-                address!(m, m.shard, Some(&m.entity_key.0)),
-                write,
-                m.request_id,
-            ),
-            Request::StateGet(m) => (
-                address!(m, m.shard, Some(&m.entity_key.0)),
-                read,
-                m.request_id,
-            ),
-            Request::StreamRead(m) => (address!(m, Some(m.shard), None), read, m.request_id),
-            Request::OffsetForTime(m) => (address!(m, Some(m.shard), None), read, m.request_id),
-            _ => return Err(invalid("not a request for a stream")),
-        };
-        let shard = address.resolve(routes, identity, action)?;
+        let (address, action, request_id) =
+            Address::of(request).ok_or_else(|| invalid("not a request for a stream"))?;
+        let [tenant, namespace, stream] = address.0;
+        identity.authorize(action, Resource::stream(tenant, namespace, stream))?;
+        let shard = address.shard(routes)?;
         if self.redirect(Requested::OneShotAtLeader, shard) {
             return Ok(());
         }

@@ -14,6 +14,8 @@ mod batch;
 mod cache;
 mod events;
 mod group;
+mod hand_over;
+mod held;
 mod inspect;
 mod isolation;
 mod publish;
@@ -76,6 +78,7 @@ struct Shared {
     /// Streams that are not read until their answers have left.
     backlogged: NameSet<(ConnId, StreamId)>,
     isolated: Option<isolation::Isolated>,
+    hand_overs: hand_over::HandOvers,
 }
 
 struct Connection {
@@ -221,6 +224,7 @@ impl Clients {
             stream.state.has_timer = false;
             stream.retry_authentication();
             stream.retry_opening();
+            stream.review_hand_over();
             stream.state.session.on_time(stream.cx.mono);
         });
     }

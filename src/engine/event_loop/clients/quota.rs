@@ -12,6 +12,7 @@ use felix_uring_protocol::machines::quota::Direction;
 use felix_uring_protocol::wire::client::later::Inbound;
 use felix_uring_protocol::wire::client::{ErrorCode, Refusal, Request, ToBroker};
 
+use super::held::HoldCause;
 use super::stream::Stream;
 use super::Clients;
 use crate::event_loop::context::{Context, Meter, Throttled};
@@ -23,18 +24,8 @@ const RETRY_MS: u64 = 1000;
 #[derive(Default)]
 pub(super) struct StreamQuota {
     pub meter: Option<Rc<Meter>>,
-    held: Option<Box<Held>>,
     /// The stream or cache of the last request in a sample, which the answers are counted for.
     sampled: Option<Arc<ShardId>>,
-}
-
-/// A request that waits for a rate. The stream is not read meanwhile.
-struct Held {
-    message: Inbound,
-    frame_bytes: usize,
-    /// With what was read behind it; they count as in flight on the connection.
-    held_bytes: usize,
-    is_released: bool,
 }
 
 impl<H: Host> Stream<'_, H> {
@@ -72,40 +63,13 @@ impl<H: Host> Stream<'_, H> {
             self.charge_request(&message, frame_bytes);
             return Some(message);
         };
-        let held_bytes = frame_bytes + self.state.unread_bytes();
-        self.conn.in_flight_bytes += held_bytes;
-        self.state.quota.held = Some(Box::new(Held {
-            message,
-            frame_bytes,
-            held_bytes,
-            is_released: false,
-        }));
+        self.hold(message, frame_bytes, HoldCause::Quota { frame_bytes });
         self.cx
             .throttle(&meter, direction, Throttled::Stream(self.id));
         None
     }
 
-    #[inline]
-    pub(super) fn is_throttled(&self) -> bool {
-        self.state.quota.held.is_some()
-    }
-
-    /// The request that has waited, once its turn has come.
-    pub(super) fn take_released(&mut self) -> Option<Inbound> {
-        let is_released = self.state.quota.held.as_ref()?.is_released;
-        let (message, frame_bytes) = is_released.then(|| self.drop_held())??;
-        self.charge_request(&message, frame_bytes);
-        Some(message)
-    }
-
-    pub(super) fn drop_held(&mut self) -> Option<(Inbound, usize)> {
-        let held = self.state.quota.held.take()?;
-        self.conn.in_flight_bytes -= held.held_bytes;
-        self.conn.resume_paused(self.cx, self.id.0);
-        Some((held.message, held.frame_bytes))
-    }
-
-    fn charge_request(&mut self, message: &Inbound, frame_bytes: usize) {
+    pub(super) fn charge_request(&mut self, message: &Inbound, frame_bytes: usize) {
         let meter = self.state.quota.meter.as_ref();
         let meter = meter.filter(|_| self.cx.meters.sample.is_some());
         self.state.quota.sampled =
@@ -150,7 +114,7 @@ impl Clients {
             Throttled::Stream((conn, stream)) => {
                 let state = self.conns.get_mut(&conn);
                 let state = state.and_then(|(_, streams)| streams.get_mut(&stream));
-                if let Some(held) = state.and_then(|it| it.quota.held.as_mut()) {
+                if let Some(held) = state.and_then(|it| it.held.as_mut()) {
                     held.is_released = true;
                     cx.read_again.push((conn, stream));
                 }

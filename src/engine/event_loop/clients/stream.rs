@@ -22,6 +22,7 @@ use felix_uring_protocol::wire::client::{
 use super::acks::count_refused_frame;
 use super::auth::{AwaitingKey, Identity};
 use super::batch::OpenBatches;
+use super::held::Held;
 use super::publish::{is_acked, Publish};
 use super::quota::{stores_more, StreamQuota};
 use super::room::RoomWait;
@@ -50,6 +51,7 @@ pub(super) struct StreamState {
     pub poll: Option<u64>,
     pub awaiting_key: Option<Box<AwaitingKey>>,
     pub room_wait: Option<Box<RoomWait>>,
+    pub held: Option<Box<Held>>,
     pub has_timer: bool,
     pub usage: StreamUsage,
     pub quota: StreamQuota,
@@ -84,6 +86,7 @@ impl StreamState {
             poll: None,
             awaiting_key: None,
             room_wait: None,
+            held: None,
             has_timer: false,
             usage: StreamUsage::default(),
             quota: StreamQuota::default(),
@@ -157,7 +160,7 @@ impl<H: Host> Stream<'_, H> {
         let limit = self.cx.settings.client_in_flight_bytes;
         let routes = Arc::clone(&self.cx.routes);
         let mut batches = OpenBatches::new(&routes);
-        if self.is_throttled() {
+        if self.is_held() {
             let Some(message) = self.take_released() else {
                 return false;
             };
@@ -183,7 +186,7 @@ impl<H: Host> Stream<'_, H> {
             self.run_actions();
             frames += 1;
             let must_check = is_json || frames % PUBLISHES_PER_CHECK == 0;
-            if self.is_throttled() || must_check && !self.may_read_on() {
+            if self.is_held() || must_check && !self.may_read_on() {
                 self.submit_batches(router, &mut batches);
                 self.count_unserved(self.state.reader.buffered_bytes());
                 return false;
@@ -265,7 +268,10 @@ impl<H: Host> Stream<'_, H> {
             }
         };
         let (incoming, message) = match decoded {
-            Ok(message) => (classify_inbound(&message), Some(message)),
+            Ok(message) => match self.pass_hand_over(message, frame_bytes) {
+                Some(message) => (classify_inbound(&message), Some(message)),
+                None => return,
+            },
             Err((fault, incoming)) => {
                 self.count_fault(fault);
                 (incoming, None)

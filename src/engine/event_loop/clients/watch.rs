@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use felix_uring_protocol::auth::Action;
-use felix_uring_protocol::catalog::RouteTable;
+use felix_uring_protocol::catalog::{RouteTable, ShardRoute};
 use felix_uring_protocol::ids::Offset;
 use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::machines::cache::watch::WatchFilter;
@@ -40,6 +40,27 @@ pub(super) fn watch_work(filter: &WatchFilter, start: StartPosition) -> Work {
     Work::Cache(CacheRequest { key, operation }, 0)
 }
 
+pub(super) fn watched_shard<'r>(
+    routes: &'r RouteTable,
+    m: &CacheWatch,
+) -> Result<&'r ShardRoute, Refusal> {
+    let route = found(routes.cache(&m.tenant_id, &m.namespace, &m.cache))?;
+    let shards = route.shards.len() as u32;
+    let shard = match (m.target(), m.shard) {
+        (Some(WatchTarget::Key(key)), _) => {
+            shard_for_key(Some(key.as_bytes()), shards, Routing::Modulo)
+        }
+        (Some(WatchTarget::Prefix(_)), None) if shards > 1 => {
+            return Err(invalid(
+                "a watch of a prefix must name one of the cache's shards",
+            ))
+        }
+        (Some(WatchTarget::Prefix(_)), shard) => shard.unwrap_or(0),
+        (None, _) => return Err(invalid("a watch has either a key or a prefix")),
+    };
+    shard_at(route, shard)
+}
+
 impl<H: Host> Stream<'_, H> {
     pub(super) fn watch(
         &mut self,
@@ -48,29 +69,14 @@ impl<H: Host> Stream<'_, H> {
         class: Requested,
         m: &CacheWatch,
     ) -> Result<(), Refusal> {
-        let (watched, is_prefix) = match m.target() {
+        let (key, is_prefix) = match m.target() {
             Some(WatchTarget::Key(key)) => (key, false),
             Some(WatchTarget::Prefix(prefix)) => (prefix, true),
             None => ("", true),
         };
         let cache = [&*m.tenant_id, &m.namespace, &m.cache];
-        identity.authorize_key(Action::CacheRead, cache, watched, is_prefix)?;
-        let route = found(routes.cache(&m.tenant_id, &m.namespace, &m.cache))?;
-        let shards = route.shards.len() as u32;
-        let (key, is_prefix, shard) = match (m.target(), m.shard) {
-            (Some(WatchTarget::Key(key)), _) => (
-                key,
-                false,
-                shard_for_key(Some(key.as_bytes()), shards, Routing::Modulo),
-            ),
-            (Some(WatchTarget::Prefix(_)), None) if shards > 1 => {
-                return Err(invalid(
-                    "a watch of a prefix must name one of the cache's shards",
-                ))
-            }
-            (Some(WatchTarget::Prefix(prefix)), shard) => (prefix, true, shard.unwrap_or(0)),
-            (None, _) => return Err(invalid("a watch has either a key or a prefix")),
-        };
+        identity.authorize_key(Action::CacheRead, cache, key, is_prefix)?;
+        let shard = watched_shard(routes, m)?;
         let start = match (m.from_offset, m.retained) {
             (Some(_), true) => return Err(invalid("a watch is either retained or from an offset")),
             (Some(offset), false) => StartPosition::At(Offset(offset)),
@@ -81,7 +87,7 @@ impl<H: Host> Stream<'_, H> {
         let request = ClientSubscribe {
             // A watch keeps its key in memory, so one with a long key counts as several.
             weight: 1 + key.len() / 1024,
-            ..self.plain_subscription(class, shard_at(route, shard)?, start)
+            ..self.plain_subscription(class, shard, start)
         };
         let key = Arc::from(key);
         let filter = Some(WatchFilter { key, is_prefix });
