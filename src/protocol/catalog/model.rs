@@ -150,6 +150,27 @@ named_enum! {
     pub const fn as_str;
 }
 
+impl Consistency {
+    /// The level of a new stream or cache whose user names none. From three replicas on, a majority outlives the loss
+    /// of one, so waiting for it costs no availability.
+    pub const fn default_for(replicas: u16) -> Self {
+        if replicas >= 3 {
+            Self::Quorum
+        } else {
+            Self::Leader
+        }
+    }
+
+    /// The level of a stream or cache that had this one with `before` replicas, and gets `after` replicas from a user
+    /// who names none. Only reaching three replicas changes it.
+    pub fn after_resize(self, before: u16, after: u16) -> Self {
+        match (Self::default_for(before), Self::default_for(after)) {
+            (Self::Leader, Self::Quorum) => Self::Quorum,
+            _ => self,
+        }
+    }
+}
+
 /// How long the shards of a stream keep records. A shard may exceed both limits, as it trims many records at a time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StreamRetention {
