@@ -34,7 +34,7 @@ pub mod etcd {
 
     pub mod import {
         pub use felix_uring_protocol::catalog::etcd::import::{
-            spec_of, steps, steps_with_slots, tenant_keys, tenant_of, Declarations, Omissions,
+            spec_of, steps, steps_with_slots, tenant_keys, tenant_of, Declarations,
         };
     }
 

@@ -330,9 +330,14 @@ fn accept(args: &Accept, lines: &mut Vec<String>) -> Result<(), CommandError> {
     let mut guard = Guard::new(&node, BTreeSet::new(), identity, stored, Grace::default());
     lines.extend(guard.judge(&catalog).into_iter().map(|error| error.cause));
     guard.accept(&catalog, MonoTime::ZERO);
-    for shard in guard.withheld(&catalog) {
+    for shard in guard.may_lack_records(&catalog) {
         lines.push(format!(
-            "{shard} would open here although another broker may have its data"
+            "{shard} would open here although another broker or disk may have its data"
+        ));
+    }
+    for title in guard.reused() {
+        lines.push(format!(
+            "{title} would open with the records, group positions and values of its earlier use"
         ));
     }
     let verdict = match (lines.is_empty(), args.yes) {

@@ -343,6 +343,7 @@ impl History {
                     .on_agreed(&process.accepted, node_id(peer).as_str());
             }
         }
+        process.guard.stop_awaiting_objections();
         process.guard.on_time(self.now);
         let in_force = Arc::new(process.guard.in_force(&process.accepted));
         process.routes = RouteTable::build(&in_force, &me, 1);

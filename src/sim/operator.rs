@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use super::core::CoreInput;
-use super::disk::LogKey;
+use super::disk::{LogKey, SimLog};
 use super::env::{Event, Fault};
 use super::figure_eight::MEMBERS;
 use super::world::World;
@@ -142,7 +142,9 @@ impl World {
         let moving = self.moves.get(&shard);
         let sets = moving.map(|planned| planned.sets(&current.replicas));
         let sets = sets.unwrap_or_else(|| vec![current.replicas.clone()]);
-        let seen = self.inspect(shard, old, &sets, reached);
+        let mut seen = self.inspect(shard, old, &sets, reached);
+        // Among equal replicas `choose` takes the last, which must be the one with the most counters.
+        seen.sort_by_key(|(node, _)| self.counters_rank(shard, *node));
         let promoted = match current.leader == old {
             true => choose(&seen, &sets, self.unsafe_promotion),
             false => None,
@@ -189,6 +191,13 @@ impl World {
         self.env
             .judge
             .holds_committed(35, leader, key, journal.on_disk(key));
+    }
+
+    /// The end offset of a replica's counter log.
+    fn counters_rank(&self, shard: usize, node: usize) -> Option<u64> {
+        let journal = &self.nodes[node][self.env.core_of(node, shard)].journal;
+        let counters = journal.on_disk(LogKey::new(shard, SimLog::Counters))?;
+        Some(counters.tail())
     }
 
     /// Reads the generation and end offset of each replica that the operator can reach.

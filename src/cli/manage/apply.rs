@@ -7,7 +7,7 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
-use felix_uring_protocol::catalog::etcd::import::{Declarations, Omissions};
+use felix_uring_protocol::catalog::etcd::import::{Declarations, WrittenKeys};
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::etcd::values::{ClusterState, Spec, TenantKeys};
 use felix_uring_protocol::catalog::etcd::view::View;
@@ -17,6 +17,7 @@ use felix_uring_protocol::ids::TenantId;
 use super::brokers::Admins;
 use super::declare::{expect_room, next_use};
 use super::effects::Effects;
+use super::omitted::Table;
 use super::queue::require_once;
 use super::removal::Remover;
 use super::restore::refuse_restoring;
@@ -29,10 +30,10 @@ use crate::exit::{CommandError, Exit};
 pub(crate) struct Apply {
     /// Tables of tenants, streams and caches, as in a catalog file
     file: PathBuf,
-    /// Also remove the tenants, streams, caches and revocations that the file does not have
+    /// Also remove the tenants, streams and caches that the file does not have
     #[arg(long)]
     prune: bool,
-    /// Trust the file's keys and issuers although they were removed from the cluster
+    /// Trust the file's keys and issuers although they were removed; with --prune, also lift the revocations that it lacks
     #[arg(long)]
     restore_access: bool,
     #[command(flatten)]
@@ -58,7 +59,7 @@ struct Change<'a> {
 struct Planner<'a> {
     prunes: bool,
     restores_access: bool,
-    omitted: &'a Omissions,
+    written: &'a WrittenKeys,
     effects: &'a Effects<'a>,
     remover: Remover<'a>,
     /// The catalog that the operator was shown the difference to.
@@ -77,7 +78,7 @@ impl Apply {
         let planner = Planner {
             prunes: self.prune,
             restores_access: self.restore_access,
-            omitted: &file.omitted,
+            written: &file.written,
             effects: &effects,
             remover: Remover::new(&effects),
             first: &view,
@@ -264,52 +265,45 @@ impl Planner<'_> {
                 names(revived)
             )));
         }
-        let mut kept = Vec::new();
-        if old.suspended && self.omitted.suspended.contains(id) {
-            new.suspended = true;
-            kept.push("suspended = true".to_owned());
-        }
-        for (subject, time) in &old.revoked {
-            let was_shown = self
-                .first
-                .tenants
-                .get(id)
-                .is_some_and(|shown| shown.revoked.get(subject) == Some(time));
-            if !(self.prunes && was_shown) {
-                let latest = new.revoked.entry(subject.clone()).or_default();
-                *latest = *time.max(latest);
-            }
-        }
-        let note = kept_note(&format!("tenant/{id}"), &kept);
+        let mut table = Table::with_keys(&self.written.tenants[id]);
+        table.complete_tenant(&mut new, &old);
+        let mut notes = Vec::from_iter(table.note(&format!("tenant/{id}")));
+        notes.extend(self.keep_revocations(id, &old, &mut new));
         if new == old {
-            return Ok(Plan::empty(note.unwrap_or_default()));
+            return Ok(Plan::empty(notes.join("; ")));
         }
         let mut plan = Plan::new(
             format!("{verb} tenant/{id}"),
             vec![tenant::step(view, id, Some(&new))?],
         );
         plan.details = tenant::differences(&old, &new);
-        plan.details.extend(note);
+        plan.details.extend(notes);
         plan.warn(access::widened(view, id, &new));
         Ok(plan)
     }
 
-    /// The file's defaults are the least durable choices, so a name keeps the replicas and consistency that the file
-    /// leaves out. Also returns a note of that.
-    fn completed(&self, view: &View, name: &Name, wanted: &Spec) -> (Spec, Option<String>) {
-        let mut spec = wanted.clone();
+    /// Gives `new` the revocations that it lacks, unless the operator lifts them. Returns a note of those that stay
+    /// despite `--prune`.
+    fn keep_revocations(
+        &self,
+        id: &TenantId,
+        old: &TenantKeys,
+        new: &mut TenantKeys,
+    ) -> Option<String> {
+        let shown = self.first.tenants.get(id);
         let mut kept = Vec::new();
-        if let Some(old) = view.specs.get(name) {
-            if self.omitted.replicas.contains(name) && spec.replicas != old.replicas {
-                spec.replicas = old.replicas;
-                kept.push(format!("replicas = {}", old.replicas));
-            }
-            if self.omitted.consistency.contains(name) && spec.consistency != old.consistency {
-                spec.consistency = old.consistency;
-                kept.push(format!("consistency = {:?}", old.consistency.as_str()));
+        for (subject, time) in &old.revoked {
+            let was_shown = shown.is_some_and(|shown| shown.revoked.get(subject) == Some(time));
+            let is_lifted = self.prunes && self.restores_access && was_shown;
+            if !is_lifted && new.revoked.get(subject) < Some(time) {
+                new.revoked.insert(subject.clone(), *time);
+                kept.push(format!("{subject:?}"));
             }
         }
-        (spec, kept_note(&name.to_string(), &kept))
+        (self.prunes && !kept.is_empty()).then(|| {
+            let subjects = names(kept);
+            format!("keep the tokens of {subjects} in tenant/{id} revoked; --restore-access accepts them again")
+        })
     }
 
     fn sharded(
@@ -319,7 +313,13 @@ impl Planner<'_> {
         wanted: &Spec,
         outdated: &Outdated,
     ) -> Result<Plan> {
-        let (wanted, note) = self.completed(view, name, wanted);
+        let mut wanted = wanted.clone();
+        let mut table = Table::with_keys(&self.written.sharded[name]);
+        match view.specs.get(name) {
+            Some(old) => table.complete_existing(&mut wanted, old),
+            None => table.complete_new(&mut wanted, sharded::default_replicas(self.first)),
+        }
+        let note = table.note(&name.to_string());
         let refuse = |why: String| Err(CommandError::usage(format!("{name} {why}")));
         let replicas = wanted.replicas;
         let brokers = view.nodes.len();
@@ -335,13 +335,6 @@ impl Planner<'_> {
             ));
         }
         let Some(old) = view.specs.get(name) else {
-            if view.is_kept(name) {
-                return refuse(
-                    "was removed, which can still be undone; \
-                     first run `felix-uring cluster remove` with --undo or --now"
-                        .into(),
-                );
-            }
             let (first_generation, first_offset) = next_use(view, name)?;
             let mut plan = sharded::create(
                 view,
@@ -360,12 +353,13 @@ impl Planner<'_> {
         }
         let mut new = Spec {
             replicas,
-            consistency: wanted.consistency,
             retention_bytes: wanted.retention_bytes,
             retention_age_s: wanted.retention_age_s,
             ..Spec::clone(old)
         };
         set_queue(&mut new, &queue_of_spec(&wanted));
+        new.set_consistency(wanted.consistency);
+        view.defer_quorum(name, &mut new);
         // Steps apply one by one, so a plan that is made again may find only the shards left to change.
         if new == **old && outdated.get().is_none() {
             return Ok(Plan::empty(note.unwrap_or_default()));
@@ -405,11 +399,6 @@ impl Planner<'_> {
     }
 }
 
-fn kept_note(owner: &str, settings: &[String]) -> Option<String> {
-    let settings = settings.join(" and ");
-    (!settings.is_empty()).then(|| format!("keep {settings} of {owner}, which the file leaves out"))
-}
-
 /// Some editors save an accent apart from its letter, which looks the same and is another name.
 fn decomposed_note(name: &Name) -> Option<String> {
     let is_combining =
@@ -431,7 +420,7 @@ fn settings(spec: &Spec) -> [(&'static str, String); 4] {
     };
     [
         ("replicas", spec.replicas.to_string()),
-        ("consistency", spec.consistency.as_str().to_owned()),
+        ("consistency", spec.wanted_consistency().as_str().to_owned()),
         ("retention_bytes", limit(spec.retention_bytes, "")),
         ("retention_age", limit(spec.retention_age_s, "s")),
     ]

@@ -23,14 +23,12 @@ use super::nesting::refuse_nested;
 use super::queue::QueueFlags;
 use super::restore::refuse_restoring;
 use super::session::{expect_state, seconds, size_up_to, Consent, Plan};
-use super::sharded::{change, create, pending, Outdated};
+use super::sharded::{change, create, default_replicas, pending, Outdated};
 use super::shards::fixed_width;
 use super::tenant::TenantSettings;
 use super::Result;
 use crate::exit::CommandError;
 
-/// From this many replicas on a majority outlives the loss of one, and a new name is `quorum`.
-const QUORUM_FROM: u16 = 3;
 const NOT_DECLARED: &str = "it does not exist; declare it with `felix-uring cluster create`";
 
 #[derive(Debug, Clone)]
@@ -118,10 +116,10 @@ impl Init {
 
 #[derive(Debug, Default, PartialEq, Args)]
 struct Sharding {
-    /// Brokers that hold each shard, the leader included [at creation: 1]
+    /// Brokers that hold each shard, the leader included [at creation: 3 if as many brokers have joined, else 1]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=catalog::MAX_REPLICAS as i64))]
     replicas: Option<u16>,
-    /// Acknowledge from the leader's disk or from a majority's [at creation: quorum with 3 replicas or more, else leader]
+    /// Acknowledge from the leader's disk or from a majority's [default: quorum when a name gets 3 replicas or more]
     #[arg(long, value_parser = one_of([("leader", Consistency::Leader), ("quorum", Consistency::Quorum)]))]
     consistency: Option<Consistency>,
     /// Followers kept in sync: those a majority needs, or all that keep up [at creation: majority]
@@ -175,14 +173,17 @@ impl Declaration {
         )?;
         let brokers = view.nodes.len();
         usage_unless(usize::from(given.replicas.unwrap_or(0)) <= brokers, format!("more replicas than the {brokers} brokers that have joined; start more brokers first"))?;
+        let replicas = given.replicas.unwrap_or(spec.replicas);
+        let usual = spec.wanted_consistency();
+        let usual = usual.after_resize(spec.replicas, replicas);
         let mut spec = Spec {
-            replicas: given.replicas.unwrap_or(spec.replicas),
-            consistency: given.consistency.unwrap_or(spec.consistency),
+            replicas,
             all_in_sync: given.in_sync.unwrap_or(spec.all_in_sync),
             retention_bytes: given.retention_bytes.or(spec.retention_bytes),
             retention_age_s: given.retention_age.or(spec.retention_age_s),
             ..spec
         };
+        spec.set_consistency(given.consistency.unwrap_or(usual));
         given.queue.apply_to(&mut spec)?;
         Ok(spec)
     }
@@ -249,7 +250,10 @@ impl Create {
                     fixed_width(view, name)
                 ),
             )?;
-            let spec = self.spec(view, name, (old.first_generation, old.first_offset))?;
+            // Brokers may have joined since the name was created, which must not change what the command means.
+            let first = (old.first_generation, old.first_offset);
+            let mut spec = self.spec(view, name, old.replicas, first)?;
+            view.defer_quorum(name, &mut spec);
             let has_same_queue = queue_of_spec(&spec) == queue_of_spec(old);
             let unknown = old.unknown.clone();
             let is_alike = has_same_queue && Spec { unknown, ..spec } == **old;
@@ -261,31 +265,24 @@ impl Create {
             format!("there is no {tenant}; create it first"),
         )?;
         expect_room(view, self.shards)?;
-        let spec = self.spec(view, name, next_use(view, name)?)?;
-        let mut plan = create(view, name, &spec)?;
-        if view.is_kept(name) {
-            plan.steps[0].changes.extend(view.end_grace(name).changes);
-            plan.is_final = true;
-            plan.warn([format!("the records of the removed {name} are deleted, and its removal can no longer be undone")]);
-            plan.password = Some(name.to_string());
-        }
-        Ok(plan)
+        let spec = self.spec(view, name, default_replicas(view), next_use(view, name)?)?;
+        create(view, name, &spec)
     }
 
     fn spec(
         &self,
         view: &View,
         name: &Name,
+        default_replicas: u16,
         (first_generation, first_offset): (Generation, u64),
     ) -> Result<Spec> {
+        let given = &self.declaration.sharding;
+        let replicas = given.replicas.unwrap_or(default_replicas);
         let defaults = Spec {
             shards: self.shards,
-            replicas: 1,
+            replicas,
             routing: self.routing,
-            consistency: match self.declaration.sharding.replicas {
-                Some(QUORUM_FROM..) => Consistency::Quorum,
-                _ => Consistency::Leader,
-            },
+            consistency: Consistency::default_for(replicas),
             retention_bytes: None,
             retention_age_s: None,
             all_in_sync: false,
@@ -442,9 +439,9 @@ impl Set {
     }
 
     fn sharded(&self, view: &View, name: &Name, effects: &Effects) -> Result<Plan> {
-        let spec = self
-            .declaration
-            .applied_to(view, name, Spec::clone(&view.specs[name]))?;
+        let old = Spec::clone(&view.specs[name]);
+        let mut spec = self.declaration.applied_to(view, name, old)?;
+        view.defer_quorum(name, &mut spec);
         change(
             view,
             name,

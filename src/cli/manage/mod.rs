@@ -11,6 +11,7 @@ mod list;
 mod migrate;
 mod moves;
 mod nesting;
+mod omitted;
 mod promote;
 pub(crate) mod queue;
 mod recover;

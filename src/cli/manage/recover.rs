@@ -43,6 +43,9 @@ pub(crate) struct Recover {
     /// Go on although brokers that may know a newer leader do not answer
     #[arg(long)]
     accept_loss: bool,
+    /// Go on although that takes back a revocation, suspension or removal of a key that only etcd knows of
+    #[arg(long)]
+    restore_access: bool,
     #[command(flatten)]
     admins: Admins,
     #[command(flatten)]
@@ -137,15 +140,20 @@ fn predict_deletions(merged: &View, brokers: &[Testimony]) -> BTreeSet<String> {
     lines
 }
 
-/// The restrictions and longer retentions that etcd has and the recovered catalog lacks, as when no broker that answers
-/// has learnt of them.
-fn predict_reversals(stored: &View, merged: &View) -> Vec<String> {
+/// The restrictions that etcd has and the recovered catalog lacks, as when no broker that answers has learnt of them.
+fn predict_restored_access(stored: &View, merged: &View) -> Vec<String> {
     let mut lines = Vec::new();
     for (id, tenant) in &merged.tenants {
         for line in access::restored(stored, id, tenant) {
             lines.push(format!("tenant/{id}: {line}"));
         }
     }
+    lines
+}
+
+/// The same for longer retentions.
+fn predict_lower_retention(stored: &View, merged: &View) -> Vec<String> {
+    let mut lines = Vec::new();
     for (name, spec) in &merged.specs {
         let Some(newer) = stored
             .specs
@@ -221,7 +229,13 @@ impl Recover {
         plan.details
             .splice(..0, deletions.iter().cloned().chain(obstacles));
         plan.warn(deletions.iter().cloned());
-        plan.warn(predict_reversals(&view, &merged));
+        let restored = predict_restored_access(&view, &merged);
+        if !self.restore_access {
+            let heading = "the brokers have not learnt of these restrictions; add --restore-access, and repeat them after the recovery:";
+            refuse_any(Exit::Usage, heading, &restored)?;
+        }
+        plan.warn(restored);
+        plan.warn(predict_lower_retention(&view, &merged));
         if self.consent.confirm(&plan)? {
             store.rewrite(&view, &cluster, |view| {
                 // Leaders may have changed until the other writers were shut out.
@@ -450,8 +464,8 @@ mod tests {
             });
             view
         });
-        assert!(predict_reversals(&stored, &merged)[0].contains("no longer suspended"));
-        assert!(predict_reversals(&merged, &stored).is_empty());
+        assert!(predict_restored_access(&stored, &merged)[0].contains("no longer suspended"));
+        assert!(predict_restored_access(&merged, &stored).is_empty());
     }
 
     #[test]

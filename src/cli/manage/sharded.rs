@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use felix_uring_protocol::catalog::etcd::key::{Key, Name};
 use felix_uring_protocol::catalog::etcd::shard::{Goal, ShardState};
 use felix_uring_protocol::catalog::etcd::store::Step;
-use felix_uring_protocol::catalog::etcd::values::Spec;
+use felix_uring_protocol::catalog::etcd::values::{Intent, Spec};
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::queue::{group_warning, queue_of_spec};
 use felix_uring_protocol::catalog::Consistency;
@@ -20,6 +20,7 @@ use super::retention::{deletions, limits_of};
 use super::session::Plan;
 use super::{removal, Result};
 use crate::catalog::risk;
+use crate::exit::CommandError;
 
 /// The last first offset below 2^53, from which on a float no longer holds every whole number.
 const INEXACT_SOON: u64 = 9_000_000_000_000_000;
@@ -27,12 +28,24 @@ const INEXACT_SOON: u64 = 9_000_000_000_000_000;
 /// The generations at which shards were `leader`. A plan that is made again finds the name `quorum` already.
 pub(super) type Outdated = OnceCell<BTreeMap<ShardId, Generation>>;
 
+/// The replicas of a new name whose user gives no number: the fewest that outlive the loss of a broker, if there are as
+/// many brokers. Two would cost twice the space, and could not fail over.
+pub(super) fn default_replicas(view: &View) -> u16 {
+    let nodes = view.nodes.values();
+    let staying = nodes.filter(|node| node.intent != Intent::Leaving);
+    if staying.count() >= 3 {
+        3
+    } else {
+        1
+    }
+}
+
 fn describe(spec: &Spec) -> String {
     format!(
         "shards {}, replicas {}, consistency {}",
         spec.shards,
         spec.replicas,
-        spec.consistency.as_str()
+        spec.wanted_consistency().as_str()
     )
 }
 
@@ -42,7 +55,11 @@ fn plan_of(view: &View, name: &Name, spec: &Spec, mut step: Step) -> Result<Plan
     let verb = if old.is_some() { "change" } else { "create" };
     let mut plan = Plan::new(format!("{verb} {name} ({})", describe(spec)), vec![step]);
     plan.details
-        .extend(risk(spec.replicas.into(), spec.consistency, true));
+        .extend(risk(spec.replicas.into(), spec.wanted_consistency(), true));
+    if spec.defers_quorum() {
+        let note = "writes go on with consistency leader until a majority of each shard's replicas is filled; --wait waits for that";
+        plan.details.push(note.to_owned());
+    }
     let before = old.map(queue_of_spec).unwrap_or_default();
     let queue = queue_of_spec(spec);
     plan.details.extend(queue.changes_since(&before));
@@ -53,6 +70,12 @@ fn plan_of(view: &View, name: &Name, spec: &Spec, mut step: Step) -> Result<Plan
 }
 
 pub(super) fn create(view: &View, name: &Name, spec: &Spec) -> Result<Plan> {
+    if view.is_kept(name) {
+        return Err(CommandError::usage(format!(
+            "{name} was removed, which can still be undone; \
+             first run `felix-uring cluster remove {name}` with --undo or --now"
+        )));
+    }
     let (tenant, gone) = (Key::Tenant(name.tenant.clone()), Key::Gone(name.clone()));
     let step = Step::put(&Key::Spec(name.clone()), 0, spec)
         .if_unchanged(&tenant, view.revision_of(&tenant))
@@ -86,7 +109,9 @@ pub(super) fn change(
         .shards_of(name)
         .filter(|(_, it)| it.replicas.len() == 1);
     if let (true, 2.., shards @ 1..) = (is_quorum, spec.replicas, alone.count()) {
-        plan.details.push(format!("writes to {shards} of its shards wait until a second replica is filled; to avoid that, add the replicas with consistency leader first"));
+        plan.details.push(format!(
+            "writes to {shards} of its shards wait until a second replica is filled"
+        ));
     }
     // Only a shard that opens again shows that its leader no longer acknowledges alone.
     let outdated = outdated.get_or_init(|| {
@@ -95,7 +120,7 @@ pub(super) fn change(
             .filter(|_| is_quorum && old.consistency != spec.consistency);
         shards.map(|(id, it)| (id.clone(), it.generation)).collect()
     });
-    if old.consistency == Consistency::Quorum && !is_quorum {
+    if old.consistency == Consistency::Quorum && spec.wanted_consistency() == Consistency::Leader {
         plan.warn(["writes are no longer acknowledged by a majority".to_owned()]);
     }
     if spec.replicas < old.replicas {
@@ -183,6 +208,11 @@ pub(super) fn pending(view: &View, name: &Name) -> usize {
         let ready = view
             .shards_of(name)
             .filter(|(_, state)| !is_moving(state) && state.replicas.len() >= spec.replicas.into());
-        (spec.shards as usize).saturating_sub(ready.count())
+        let ready = if spec.defers_quorum() {
+            0
+        } else {
+            ready.count()
+        };
+        (spec.shards as usize).saturating_sub(ready)
     })
 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use felix_uring_protocol::catalog::etcd::values::Id;
 use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::ids::NodeId;
+use felix_uring_protocol::catalog::guard::Progress;
+use felix_uring_protocol::ids::{NodeId, ShardId};
 use serde::Serialize;
 
 /// One core, as it saw itself when it published.
@@ -73,6 +74,9 @@ pub struct ReplicationSnapshot {
     /// With etcd: followers that lack what their leader had a second ago; the first 256.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub behind: Vec<BehindSnapshot>,
+    /// With a catalog file: the shards that are served as `leader`, any of which may be waiting to become `quorum`.
+    #[serde(skip)]
+    pub progress: Vec<(Arc<ShardId>, Progress)>,
 }
 
 /// A follower that has not caught up.

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use felix_uring_protocol::catalog::etcd::key::Key;
 use felix_uring_protocol::catalog::etcd::planner::HeldBack;
+use felix_uring_protocol::catalog::guard::{PeerDirectories, Progress};
 use felix_uring_protocol::ids::{Generation, ShardId};
 use serde_json::{json, Value};
 
@@ -113,6 +114,7 @@ pub struct SharedState {
     pub cpus: OnceLock<Vec<usize>>,
     pub agreement: Arc<super::SharedAgreement>,
     accepted: Mutex<HashMap<ShardId, Generation>>,
+    peer_directories: Mutex<PeerDirectories>,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -159,6 +161,7 @@ impl SharedState {
             cpus: OnceLock::new(),
             agreement: Arc::default(),
             accepted: Mutex::new(HashMap::new()),
+            peer_directories: Mutex::default(),
         })
     }
 
@@ -254,6 +257,22 @@ impl SharedState {
                 followers,
             });
         }
+    }
+
+    /// What the cores have last reported in [`ReplicationSnapshot::progress`](super::ReplicationSnapshot::progress).
+    pub fn shard_progress(&self) -> HashMap<Arc<ShardId>, Progress> {
+        let mut all = HashMap::new();
+        for core in &self.cores {
+            if let Some(published) = &*lock(core) {
+                all.extend(published.snapshot.replication.progress.iter().cloned());
+            }
+        }
+        all
+    }
+
+    /// The cores add what peers announce, and the control thread stores it.
+    pub fn peer_directories(&self) -> MutexGuard<'_, PeerDirectories> {
+        lock(&self.peer_directories)
     }
 
     pub fn publish_catalog(&self, snapshot: CatalogSnapshot) {

@@ -8,7 +8,7 @@ use crate::ids::{Generation, Namespace, NodeId, ShardId, ShardKind, StreamName, 
 use super::declared::{choice, title_of, Declared, MAX_GENERATION, MAX_REPLICAS, MAX_SHARDS};
 use super::document::Document;
 use super::fault::Faults;
-use super::model::{Assignment, NodeIdx, NodeInfo, ShardedSpec};
+use super::model::{Assignment, Consistency, NodeIdx, NodeInfo, ShardedSpec};
 use super::names::named;
 use super::placement::{node_hash, rank, shard_hash};
 use super::section::{Located, Section};
@@ -181,6 +181,11 @@ pub(super) fn place(
                     }
                 })
                 .collect();
+            if !declared.names_consistency {
+                let counts = spec.assignments.iter().map(|shard| shard.replicas.len());
+                let most = counts.fold(usize::from(spec.replicas), usize::max);
+                spec.consistency = Consistency::default_for(most as u16);
+            }
             spec
         })
         .collect()

@@ -19,10 +19,20 @@ pub const MAX_REPLICAS: u64 = 9;
 /// The largest integer that TOML can express.
 pub(super) const MAX_GENERATION: u64 = i64::MAX as u64;
 
+/// The keys of a stream that override a broker's setting, and that `"default"` gives back to it.
+const OVERRIDES: &[&str] = &[
+    "retention_bytes",
+    "retention_age",
+    "group_max_attempts",
+    "group_visibility_timeout",
+];
+
 /// A stream or cache before its shards are placed.
 pub(super) struct Declared {
     /// Its `assignments` are still empty.
     pub spec: ShardedSpec,
+    /// Otherwise the consistency follows from the replicas, which an assignment may raise.
+    pub names_consistency: bool,
     pub shards: u32,
     pub generation: Option<u64>,
     pub queue: QueueSettings,
@@ -69,6 +79,7 @@ pub(super) fn read_sharded(
     faults: &mut Faults,
 ) -> Option<Declared> {
     let line = section.line;
+    section.allow_default(OVERRIDES);
     let text = section.required_text(faults, "tenant", "\"t1\"");
     let tenant = plain(faults, text, TenantId::new);
     let text = section.required_text(faults, "namespace", "\"default\"");
@@ -77,6 +88,7 @@ pub(super) fn read_sharded(
     let name = plain(faults, text, StreamName::new);
     let shards = section.number(faults, "shards", 1..=MAX_SHARDS);
     let replicas = section.number(faults, "replicas", 1..=MAX_REPLICAS);
+    let replicas = replicas.map_or(1, |found| found.value as u16);
     let generation = section.number(faults, "generation", 0..=MAX_GENERATION);
     let text = section.text(faults, "consistency");
     let levels = [Consistency::Leader, Consistency::Quorum].map(|it| (it.as_str(), it));
@@ -107,14 +119,15 @@ pub(super) fn read_sharded(
         name: name?,
 
         routing: routing.unwrap_or(Routing::Modulo),
-        replicas: replicas.map_or(1, |found| found.value as u16),
-        consistency: consistency.unwrap_or(Consistency::Leader),
+        replicas,
+        consistency: consistency.unwrap_or(Consistency::default_for(replicas)),
         retention,
         assignments: Box::default(),
         line,
     };
     Some(Declared {
         spec,
+        names_consistency: consistency.is_some(),
         shards: shards.map_or(1, |found| found.value as u32),
         generation: generation.map(|found| found.value),
         queue,

@@ -41,6 +41,12 @@ pub struct Placement {
     pub pinned: Pinned,
 }
 
+impl Shape {
+    pub(super) fn has_replica_on(&self, node: &str) -> bool {
+        self.shards.iter().any(|shard| shard.holds(node))
+    }
+}
+
 impl Placement {
     pub fn leader(&self) -> &str {
         self.replicas.first().map_or("", String::as_str)

@@ -9,7 +9,7 @@ use crate::ids::{Generation, NameError, NodeId, ShardKind, TenantId};
 use super::assignments::{place, read_assignments};
 use super::declared::{read_sharded, Declared, MAX_GENERATION};
 use super::document::{parse, Document};
-use super::etcd::import::Omissions;
+use super::etcd::import::WrittenKeys;
 use super::etcd::key::Name;
 use super::fault::{CatalogErrors, Faults};
 use super::issuer_options::{KeyFiles, TrustOptions};
@@ -42,7 +42,7 @@ pub fn parse_catalog(
 pub(super) enum Purpose<'a> {
     Serving,
     /// Tenants, streams and caches for a cluster on etcd, which has its own nodes and placement.
-    Declaring(&'a mut Omissions),
+    Declaring(&'a mut WrittenKeys),
 }
 
 pub(super) fn parse_for(
@@ -106,16 +106,13 @@ fn read_root(
         (ShardKind::Cache, "[[cache]]"),
     ] {
         document.visit(root, faults, title, |section, faults| {
-            let has_replicas = section.has("replicas");
-            let has_consistency = section.has("consistency");
+            let keys = section.keys();
             let Some(read) = read_sharded(section, kind, faults) else {
                 return;
             };
             let spec = &read.spec;
-            if let Purpose::Declaring(omitted) = purpose {
-                let name = || Name::of(&spec.shard_id(0));
-                omitted.replicas.extend((!has_replicas).then(name));
-                omitted.consistency.extend((!has_consistency).then(name));
+            if let Purpose::Declaring(written) = purpose {
+                written.sharded.insert(Name::of(&spec.shard_id(0)), keys);
             }
             if !tenant_index.contains_key(&spec.tenant) {
                 let cause = format!("{} names tenant {:?}", spec.title(), spec.tenant.as_str());
@@ -270,10 +267,8 @@ fn read_tenants(
     for mut section in root.tables(faults, "tenant", "[[tenant]]") {
         let text = section.required_text(faults, "id", "\"t1\"");
         let id = plain(faults, text, TenantId::new);
-        if let Purpose::Declaring(omitted) = purpose {
-            omitted
-                .suspended
-                .extend(id.clone().filter(|_| !section.has("suspended")));
+        if let (Purpose::Declaring(written), Some(id)) = (&mut *purpose, &id) {
+            written.tenants.insert(id.clone(), section.keys());
         }
         let line = section.line;
         let name = id.as_ref().map_or("", TenantId::as_str);

@@ -3,6 +3,8 @@
 //! Serde stops at the first mistake; an operator wants all of them at once. So the caller reads each key that it knows,
 //! and `Section::finish` reports the remaining keys as unknown.
 
+use std::collections::BTreeSet;
+
 use std::ops::RangeInclusive;
 
 use toml::de::{DeTable, DeValue};
@@ -28,6 +30,7 @@ pub struct Section<'t, 'i> {
     pub line: u32,
     table: &'t DeTable<'i>,
     known: Vec<&'static str>,
+    defaultable: &'static [&'static str],
 }
 
 impl<'t, 'i> Section<'t, 'i> {
@@ -38,6 +41,7 @@ impl<'t, 'i> Section<'t, 'i> {
             line,
             table,
             known: Vec::new(),
+            defaultable: &[],
         }
     }
 
@@ -47,7 +51,10 @@ impl<'t, 'i> Section<'t, 'i> {
             key.contains('_')
                 .then(|| self.table.get(key.replace('_', "-").as_str()))?
         };
-        self.table.get(key).or_else(dashed)
+        let value = self.table.get(key).or_else(dashed)?;
+        let is_default =
+            self.defaultable.contains(&key) && value.get_ref().as_str() == Some("default");
+        (!is_default).then_some(value)
     }
 
     /// The value of `key` if `read` accepts its type. Any other type is reported.
@@ -79,9 +86,15 @@ impl<'t, 'i> Section<'t, 'i> {
         value.map(|value| Located { value, line })
     }
 
-    /// Whether the table has a key of exactly this spelling.
-    pub(super) fn has(&self, key: &str) -> bool {
-        self.table.contains_key(key)
+    /// The table's keys, spelt with `_`.
+    pub(super) fn keys(&self) -> BTreeSet<String> {
+        let keys = self.table.keys();
+        keys.map(|key| key.get_ref().replace('-', "_")).collect()
+    }
+
+    /// Makes these keys read as absent if their value is `"default"`.
+    pub(super) fn allow_default(&mut self, keys: &'static [&'static str]) {
+        self.defaultable = keys;
     }
 
     /// Reports that a required key is missing.

@@ -1,5 +1,5 @@
-//! Guarantees across a failover with etcd. On `quorum` shards, acknowledged counter adds and group positions
-//! survive (I49). A deposed leader answers no request that was sent after its successor's first answer (I56).
+//! Guarantees across a failover. On `quorum` shards, acknowledged counter adds survive, and with etcd group positions
+//! too (I49). With etcd, a deposed leader answers no request that was sent after its successor's first answer (I56).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ pub(crate) struct Promises {
     /// append. A rise triggers a check of I49.
     pub changes: u64,
     /// Shard, offset and request id of each acknowledged counter add.
-    additions: Vec<(usize, u64, u64)>,
+    pub(crate) additions: Vec<(usize, u64, u64)>,
     /// By broker and group: the old value of the group's position at each advance, since that broker loaded the group.
     pub(super) moved_from: BTreeMap<(usize, GroupAt), BTreeSet<u64>>,
     positions: BTreeMap<GroupAt, u64>,
@@ -110,7 +110,18 @@ impl Judge {
         }
     }
 
+    /// With etcd: checks that a replica which may be promoted holds every acknowledged counter add and group position.
     pub(crate) fn holds_promised(&mut self, node: usize, shard: usize, journal: &Journal) {
+        self.holds_additions(node, shard, journal);
+        let mut positions = self.promises.positions.iter();
+        let position = positions
+            .find(|(at, least)| at.shard == shard && position_on_disk(**at, journal) < **least);
+        if let Some(position) = position {
+            self.fail(49, format!("n{node} lacks position {position:?}"));
+        }
+    }
+
+    pub(super) fn holds_additions(&mut self, node: usize, shard: usize, journal: &Journal) {
         let key = LogKey::new(shard, SimLog::Counters);
         let holds = |offset, id| {
             journal
@@ -125,14 +136,8 @@ impl Judge {
             .additions
             .iter()
             .find(|it| it.0 == shard && !holds(it.1, it.2));
-        let mut positions = self.promises.positions.iter();
-        let position = positions
-            .find(|(at, least)| at.shard == shard && position_on_disk(**at, journal) < **least);
-        if addition.is_some() || position.is_some() {
-            self.fail(
-                49,
-                format!("n{node} lacks addition {addition:?}, position {position:?}"),
-            );
+        if let Some(addition) = addition {
+            self.fail(49, format!("n{node} lacks addition {addition:?}"));
         }
     }
 }

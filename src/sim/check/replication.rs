@@ -195,6 +195,9 @@ impl Judge {
             false => 32,
         };
         self.holds_committed(invariant, node, keys[0], journal.on_disk(keys[0]));
+        if !self.promises.is_on {
+            self.holds_additions(node, shard, journal);
+        }
     }
 
     /// Checks that a replica holds every committed record at or above its log start offset.

@@ -36,6 +36,7 @@ macro_rules! scenarios {
 }
 
 mod catch_up;
+mod counters;
 mod deposed;
 mod failover;
 mod fairness;
@@ -78,4 +79,5 @@ pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
         .chain(stops::ALL)
         .chain(trims::ALL)
         .chain(deposed::ALL)
+        .chain(counters::ALL)
 }

@@ -21,7 +21,7 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
-fn data_dir(brokers: &Brokers, node: usize) -> PathBuf {
+pub(super) fn data_dir(brokers: &Brokers, node: usize) -> PathBuf {
     brokers.file(node, "data")
 }
 
@@ -68,7 +68,7 @@ fn assert_refused(brokers: &mut Brokers, status: i32, why: &str) {
 }
 
 /// Publishes one record once the shard is open, and returns its offset.
-async fn publish(brokers: &Brokers, node: usize, name: &str) -> u64 {
+pub(super) async fn publish(brokers: &Brokers, node: usize, name: &str) -> u64 {
     let (_client, mut stream) = client(brokers, node).await;
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -92,7 +92,7 @@ fn set(brokers: &Brokers, table: &str, key: &str, value: i64) {
     });
 }
 
-fn swap(one: &Path, other: &Path) {
+pub(super) fn swap(one: &Path, other: &Path) {
     let aside = one.with_extension("aside");
     for (from, to) in [(one, &*aside), (other, one), (&aside, other)] {
         std::fs::rename(from, to).expect("renamed");
@@ -348,7 +348,7 @@ async fn lowered_retention_takes_effect_after_the_grace_period() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_name_that_is_declared_again_is_said_to_bring_its_data_back() {
+async fn a_name_that_is_declared_again_starts_empty_once_its_data_is_deleted() {
     let mut brokers = Brokers::start(1);
     publish(&brokers, 0, "events").await;
     brokers.edit_catalog(|catalog| {

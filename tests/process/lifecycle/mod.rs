@@ -3,5 +3,6 @@
 mod host;
 pub mod identity;
 mod kill;
+mod old_data;
 mod recovery;
 mod stop;

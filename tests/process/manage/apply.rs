@@ -83,9 +83,70 @@ fn the_cluster_follows_a_file_and_loses_nothing_by_it() {
         "{list}"
     );
     assert_eq!(list["declared"][0]["retention_age_s"], 691_200);
-    assert!(list["tenants"][0]["suspended"] == true && list["tenants"][0]["revoked"][0].is_null());
+    assert_eq!(list["tenants"][0]["suspended"], true);
+    let is_revoked = || {
+        operator.json("list")["tenants"][0]
+            .to_string()
+            .contains("thief")
+    };
+    assert!(is_revoked());
+    operator.change(&apply(&longer, " --prune --restore-access"));
+    assert!(!is_revoked());
     let reused = file.replace("shop", "t1").replace("orders", "s0");
     operator.is_refused(&apply(&reused, " --yes"), 2, "can still be undone");
     operator.change("remove tenant/t1 --undo");
     assert!(operator.json("list")["declared"].to_string().contains(S0));
+}
+
+#[test]
+fn what_a_file_leaves_out_protects_as_before_and_new_names_get_three_replicas() {
+    let Some(brokers) = start(3, |_| {}) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
+    let dir = brokers.cluster.dir();
+    let jwks = SigningKey::generate().unwrap().to_jwks("k1");
+    std::fs::write(dir.join("shop.json"), jwks).unwrap();
+    let apply = |keys: &str| {
+        let table =
+            |name| format!("[[stream]]\ntenant = 'shop'\nnamespace = 'n'\nname = '{name}'\n");
+        let tenant = "[[tenant]]\nid = 'shop'\njwks_file = 'shop.json'\n";
+        let text = format!("{tenant}{}{}{keys}", table("plain"), table("jobs"));
+        std::fs::write(dir.join("streams.toml"), text).unwrap();
+        operator.change(&format!("apply {}/streams.toml", dir.display()));
+    };
+    let value = |key: &str| brokers.etcd().keys().unwrap()[key].clone();
+    let jobs = || value("spec/stream/shop/n/jobs");
+
+    apply("replicas = 1");
+    let plain = value("spec/stream/shop/n/plain");
+    assert!(
+        plain["replicas"] == 3 && plain["consistency"] == "quorum",
+        "{plain}"
+    );
+    apply("replicas = 3");
+    assert_eq!(jobs()["consistency"], "quorum");
+
+    operator.change("set tenant/shop --stored-bytes 1GiB --connections 9");
+    operator.change(
+        "set stream/shop/n/jobs --retention-age 9d --retention-bytes 9GiB --keep-for billing \
+         --max-backlog-bytes 1GiB --group-order shard --group-retry-delays 1h --group-max-attempts 99 \
+         --group-visibility-timeout 1h",
+    );
+    let before = [jobs(), value("tenant/shop")];
+    apply("");
+    assert_eq!([jobs(), value("tenant/shop")], before);
+
+    apply("keep-for = []\nretention_age = 'default'\ngroup_max_attempts = 'default'");
+    let cleared = jobs();
+    let queue = &cleared["queue"];
+    assert!(
+        queue["keep_for"][0].is_null() && queue["group_max_attempts"].is_null(),
+        "{cleared}"
+    );
+    assert!(
+        cleared["retention_age_s"].is_null() && queue["group_order"] == "shard",
+        "{cleared}"
+    );
+    assert_eq!(cleared["retention_bytes"], 9_u64 << 30);
 }

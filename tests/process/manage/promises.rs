@@ -70,8 +70,25 @@ async fn three_replicas_are_quorum_and_a_weaker_choice_says_what_it_can_lose() {
         assert_eq!(said.is_some(), warning.is_some(), "{plan}");
         assert!(said.zip(warning).is_none_or(|(said, it)| said.contains(it)));
     }
-    let kept = operator.json(&format!("set {JOBS} --replicas 3 --dry-run"));
-    assert!(kept["change"].to_string().contains("consistency leader"));
+    let cache = "cache/t1/default/jobs";
+    for (command, says) in [
+        (
+            "create cache/t1/default/new".to_owned(),
+            "replicas 3, consistency quorum",
+        ),
+        (
+            format!("create {JOBS}"),
+            "exists already with these settings",
+        ),
+        (format!("set {JOBS} --replicas 3"), "consistency quorum"),
+        (
+            format!("set {JOBS} --replicas 3 --consistency leader"),
+            "consistency leader",
+        ),
+        (format!("set {cache} --replicas 3"), "consistency leader"),
+    ] {
+        operator.is_refused(&format!("{command} --dry-run"), 0, says);
+    }
     let shown = run(
         felix(&["catalog", "show"]).arg(brokers.cluster.catalog()),
         PATIENCE,
@@ -136,9 +153,10 @@ async fn one_disk_acknowledges_nothing_as_quorum() {
     let operator = Operator::of(&brokers);
     insist(&brokers, publish()).await;
     (1..3).for_each(|node| brokers.kill(node));
-    let set = operator.json(&format!(
-        "set {JOBS} --replicas 3 --consistency quorum --yes"
+    operator.json(&format!(
+        "set {JOBS} --replicas 3 --consistency leader --yes"
     ));
+    let set = operator.json(&format!("set {JOBS} --consistency quorum --yes"));
     assert_eq!(set["outcome"], "started");
     // Until the leader sees `quorum` in its view of the catalog, it still acknowledges from its own disk alone.
     let (mut stored, deadline) = (1, Instant::now() + PATIENCE);
@@ -155,6 +173,33 @@ async fn one_disk_acknowledges_nothing_as_quorum() {
     assert_eq!(insist(&brokers, read).await["next_offset"], stored);
     brokers.start_all();
     assert_eq!(insist(&brokers, publish()).await["offset"], stored);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_go_on_while_raised_replicas_are_filled_and_then_need_a_majority() {
+    let Some(mut brokers) = start(3, |spec| {
+        spec.streams = vec![replicated("jobs", 1, "leader").led_by(&[0])];
+    }) else {
+        return;
+    };
+    let operator = Operator::of(&brokers);
+    insist(&brokers, publish()).await;
+    (1..3).for_each(|node| brokers.kill(node));
+    let set = operator.json(&format!("set {JOBS} --replicas 3 --yes"));
+    assert_eq!(set["outcome"], "started");
+    let revision = brokers.revision();
+    eventually("the new catalog", || {
+        brokers.catalog_status(0)["revision"].as_u64() >= Some(revision)
+    });
+    insist(&brokers, publish()).await;
+
+    brokers.start_all();
+    operator.change(&format!("set {JOBS} --replicas 3"));
+    let spec = &brokers.etcd().keys().unwrap()[&format!("spec/{JOBS}")];
+    assert_eq!(spec["consistency"], "quorum", "{spec}");
+    (1..3).for_each(|node| brokers.kill(node));
+    let refused = ask(&brokers, publish()).await;
+    assert!(is_error(&refused), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -188,7 +188,8 @@ fn the_records_go_when_the_grace_period_is_ended_or_impossible() {
 
     operator.change("set cluster --removal-grace 1h");
     operator.change(&remove);
-    operator.is_refused(&create, 2, "can no longer be undone");
+    operator.is_refused(&format!("{create} --yes"), 2, "can still be undone");
+    operator.change(&now);
     operator.change(&create);
     operator.is_refused(&undo, 2, "grace period has ended");
 

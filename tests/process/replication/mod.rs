@@ -4,6 +4,7 @@ pub mod caught_up;
 mod companions;
 mod cores;
 pub mod damaged_replica;
+mod defaults;
 mod follower;
 mod follower_faults;
 mod follower_rules;

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use felix_uring_protocol::catalog::etcd::values::Id;
 use felix_uring_protocol::catalog::{RouteTable, ShardRoute, StreamRoute};
 use felix_uring_protocol::ids::{CorrelationId, Offset, ShardKind};
 use felix_uring_protocol::limits::Limit;
@@ -109,6 +110,11 @@ impl<H: Host> PeerStream<'_, H> {
             Ok(Extension::GroupNames { correlation, names }) => {
                 return self.take_group_names(correlation, &names)
             }
+            Ok(Extension::Directory {
+                correlation,
+                storage,
+                is_established,
+            }) => return self.take_directory(correlation, Id(storage), is_established),
             Ok(Extension::MultiPublishProbe(id) | Extension::HandlePublishProbe(id)) => {
                 return self.send(&publish_ok_frame(id, Offset(1), Offset(0)));
             }
@@ -165,6 +171,31 @@ impl<H: Host> PeerStream<'_, H> {
             self.cx.state.groups.note_names(&names, self.cx.now);
         }
         self.send(&replicate_ok_frame(id, Offset(0)));
+    }
+
+    fn take_directory(&mut self, id: CorrelationId, storage: Id, is_established: bool) {
+        let peer = self.conn.peer_name();
+        if self.cx.routes.node_by_id(&peer).is_none() {
+            let refusal = (
+                PeerCode::Unauthorized,
+                "the sender is not in this broker's catalog",
+            );
+            return self.refuse(Kind::ReplicateRecords, id, refusal);
+        }
+        let is_known =
+            self.cx
+                .state
+                .peer_directories()
+                .on_announced(&peer, storage, is_established);
+        if is_known {
+            self.send(&replicate_ok_frame(id, Offset(0)));
+        } else {
+            let refusal = (
+                PeerCode::LogConflict,
+                "the sender had another data directory",
+            );
+            self.refuse(Kind::ReplicateRecords, id, refusal);
+        }
     }
 
     pub(super) fn refuse_unreadable(&mut self, kind: Kind, id: CorrelationId, error: BodyError) {

@@ -115,7 +115,7 @@ fn sharded(name: &Name, spec: &Spec) -> Sharded {
         shards: spec.shards,
         replicas: spec.replicas,
         routing: (spec.routing == Routing::JumpHash).then(|| "jump_hash".to_owned()),
-        consistency: Some(spec.consistency.as_str().to_owned()),
+        consistency: Some(spec.wanted_consistency().as_str().to_owned()),
         retention_bytes: spec.retention_bytes,
         retention_age: spec.retention_age_s.map(format_age),
     };

@@ -105,12 +105,11 @@ pub fn spec_of(declared: &ShardedSpec) -> Spec {
     }
 }
 
-/// The tables that lack a key whose default would weaken a running cluster.
+/// The keys that each table of a file has. A running cluster keeps its values for the others.
 #[derive(Default)]
-pub struct Omissions {
-    pub replicas: BTreeSet<Name>,
-    pub consistency: BTreeSet<Name>,
-    pub suspended: BTreeSet<TenantId>,
+pub struct WrittenKeys {
+    pub sharded: BTreeMap<Name, BTreeSet<String>>,
+    pub tenants: BTreeMap<TenantId, BTreeSet<String>>,
 }
 
 /// What a file in the catalog's syntax declares, apart from nodes and placement.
@@ -119,7 +118,7 @@ pub struct Declarations {
     pub tenants: BTreeMap<TenantId, TenantKeys>,
     pub specs: BTreeMap<Name, Spec>,
     pub warnings: Vec<String>,
-    pub omitted: Omissions,
+    pub written: WrittenKeys,
 }
 
 impl Declarations {
@@ -131,9 +130,9 @@ impl Declarations {
     }
 
     pub fn parse(path: &Path, text: &str) -> Result<Self, String> {
-        let mut omitted = Omissions::default();
+        let mut written = WrittenKeys::default();
         let catalog = parse_for(
-            &mut Purpose::Declaring(&mut omitted),
+            &mut Purpose::Declaring(&mut written),
             path,
             text,
             &mut read_text,
@@ -154,7 +153,7 @@ impl Declarations {
                 .map(|it| (Name::of(&it.shard_id(0)), spec_with_queue(&catalog, it)))
                 .collect(),
             warnings: catalog.name_warnings().chain(ignored).collect(),
-            omitted,
+            written,
         })
     }
 }

@@ -37,6 +37,8 @@ pub(super) const RESTORING: Field<Restore> = Field::new("restoring");
 pub(super) const RESTORED: Field<String> = Field::new("restored");
 /// Of a name: how many replicas were wanted, and to how many they were lowered for lack of brokers.
 pub(super) const LOWERED_REPLICAS: Field<(u16, u16)> = Field::new("lowered_replicas");
+/// Of a name: it is `leader` only until its new replicas are filled.
+pub(super) const BECOMES_QUORUM: Field<bool> = Field::new("becomes_quorum");
 /// Of a stream: its queue settings.
 pub(crate) const QUEUE: Field<QueueSettings> = Field::new("queue");
 /// Of a stream with `keep_for`, and only in its JSON: the retention limits, hidden from older releases.
@@ -104,7 +106,7 @@ decoders! {
     of_cluster: REMOVED_KEYS;
     of_limits: REMOVAL_GRACE_S, RETURN_AFTER_IS_CHOSEN;
     of_node: CORES;
-    of_spec: MOVED_CORE_SLOTS, RESTORING, RESTORED, LOWERED_REPLICAS, QUEUE, QUEUE_RETENTION;
+    of_spec: MOVED_CORE_SLOTS, RESTORING, RESTORED, LOWERED_REPLICAS, BECOMES_QUORUM, QUEUE, QUEUE_RETENTION;
     of_gone: CORE_SLOTS, MOVED_CORE_SLOTS, KEPT;
     of_tenant: ISSUER_OPTIONS, REMOVED_KEYS;
     of_shard: CORE_SLOT, GOAL_IS_BALANCING;

@@ -5,6 +5,7 @@
 //! the planner. Every write is a compare-and-swap on revisions, so a stale or repeated write does nothing.
 
 mod balance;
+mod deferred_quorum;
 #[doc(hidden)]
 pub mod disks;
 #[doc(hidden)]

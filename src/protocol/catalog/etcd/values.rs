@@ -9,6 +9,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::deferred_quorum::DEFERRED_QUORUM;
 use super::disks::Disks;
 use super::dormant::{REMOVAL_GRACE, RESTORES};
 use super::later_fields;
@@ -51,6 +52,7 @@ pub(crate) const FEATURES: &[&str] = &[
     STAND_INS,
     MOVED_SLOTS,
     WORK_QUEUES,
+    DEFERRED_QUORUM,
 ];
 /// The most shards in one cluster.
 pub const MAX_SHARDS: usize = 100_000;

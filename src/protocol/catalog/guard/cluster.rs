@@ -9,7 +9,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, TenantKey};
 
 /// The first eight bytes of the SHA-256, in hex.
 pub fn fingerprint(bytes: &[u8]) -> String {
@@ -40,6 +40,12 @@ impl ClusterIdentity {
             token_keys: keys.map(|key| fingerprint(&key.x)).collect(),
             addresses: nodes.map(|node| node.internal_addr.to_string()).collect(),
         }
+    }
+
+    /// Whether a tenant has keys, and no tenant of this cluster had any of them.
+    pub(super) fn knows_none_of(&self, keys: &[TenantKey]) -> bool {
+        let is_known = |key: &TenantKey| self.token_keys.contains(&fingerprint(&key.x));
+        !keys.is_empty() && !keys.iter().any(is_known)
     }
 
     pub(super) fn is_other_than(&self, other: &Self) -> bool {

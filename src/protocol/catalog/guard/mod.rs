@@ -10,10 +10,17 @@
 //!   named it as the leader. Until then the shard is *withheld*, because any of those nodes may have its data.
 //! * CAT-4: a lower retention limit, or the removal of a group from `keep_for`, applies only after it has been in the
 //!   catalog for a whole grace period.
+//! * CAT-5: once a peer remembers another directory of this broker, only an operator opens its unreplicated shards.
+//! * CAT-6: only an operator opens a name that is declared again over the data of its earlier use.
 
 mod cluster;
+mod filling;
 mod kept;
+mod replaced;
 mod retention;
+mod reused;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,13 +32,16 @@ use super::etcd::values::ClusterState;
 use super::layout::{Layout, Pinned, Shape, ShardChange};
 use super::queue::queue_of;
 use super::transition::{faults, generation_fault, shard_fault};
-use super::{Catalog, CatalogError, NodeInfo};
+use super::{Assignment, Catalog, CatalogError, Consistency, NodeInfo};
 use crate::ids::{Generation, ShardId};
 use crate::time::MonoTime;
 
 pub use cluster::fingerprint;
 use cluster::ClusterIdentity;
+pub use filling::Progress;
 use kept::{KeptGroups, Removals};
+use replaced::{Announcement, Standing};
+pub use replaced::{DirectoryAnswer, PeerDirectories};
 pub use retention::{Grace, Limits, Lowered};
 
 /// The shards with a log in a data directory, and the highest generation each has accepted.
@@ -58,6 +68,16 @@ pub struct Identity {
     /// The `keep_for` in force.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     keep_for: KeptGroups,
+    #[serde(default)]
+    standing: Standing,
+    #[serde(default)]
+    peers: PeerDirectories,
+    /// Streams and caches that stay closed because of the data of their earlier use (CAT-6).
+    #[serde(default)]
+    reused: BTreeSet<String>,
+    /// `quorum` streams and caches that are served as `leader` until their first followers are filled.
+    #[serde(default)]
+    filling: BTreeSet<String>,
 }
 
 /// The groups for which the directory's broker keeps the records of the stream with this title.
@@ -80,14 +100,14 @@ impl Identity {
     }
 
     /// Reports each stream or cache in `catalog` that was removed earlier and left its data in this directory.
-    pub fn declared_again(&self, catalog: &Catalog) -> Vec<CatalogError> {
+    fn declared_again(&self, catalog: &Catalog) -> Vec<CatalogError> {
         let specs = catalog.sharded.iter();
         let again = specs.filter(|spec| self.removed.contains_key(&spec.title()));
         again
             .map(|spec| {
                 let title = spec.title();
                 let cause = format!(
-                    "{title} was removed earlier and comes back with its old data (records, group positions, values)"
+                    "{title} was removed earlier, and this directory still holds its data"
                 );
                 let remedy = format!(
                     "to start it empty, stop its brokers and run `felix-uring log delete DIR --{title}` on each"
@@ -109,6 +129,8 @@ pub struct Guard {
     removals: Removals,
     /// Peers that have named this broker as the leader of every withheld shard of the accepted catalog.
     agreed: BTreeSet<String>,
+    announcement: Announcement,
+    targets: filling::Targets,
 }
 
 impl Guard {
@@ -123,6 +145,7 @@ impl Guard {
         if let Some(identity) = &mut identity {
             let on_disk: BTreeSet<String> = stored.keys().map(title_of).collect();
             identity.removed.retain(|title, _| on_disk.contains(title));
+            identity.reused.retain(|title| on_disk.contains(title));
         }
         Self {
             node: node.to_owned(),
@@ -132,6 +155,8 @@ impl Guard {
             grace,
             removals: Removals::default(),
             agreed: BTreeSet::new(),
+            announcement: Announcement::default(),
+            targets: filling::Targets::new(),
         }
     }
 
@@ -235,24 +260,42 @@ impl Guard {
         let known = self.identity.get_or_insert_with(|| Identity {
             joined: !self.stored.is_empty(),
             unconfirmed: self.stored.is_empty(),
+            standing: if self.stored.is_empty() {
+                Standing::New
+            } else {
+                Standing::Established
+            },
             ..Identity::default()
         });
+        // In etcd, a name that is used again has new logs.
+        let is_file = next.view().is_none();
+        known.reused = if is_file {
+            known.reused_in(next)
+        } else {
+            BTreeSet::new()
+        };
         known.node.clone_from(&self.node);
         let name = next.cluster.clone().or(known.cluster.name.take());
         known.cluster = ClusterIdentity::of(next, &self.authorities);
         known.cluster.name = name;
         let before = std::mem::replace(&mut known.layout, Layout::of(next));
         known.unconfirmed &= !known.joined || before == known.layout;
+        known.filling = if is_file {
+            known.filling_in(&before, next)
+        } else {
+            BTreeSet::new()
+        };
         let cluster = next.view().and_then(|view| view.cluster.as_ref());
         known.is_on_etcd = cluster.is_some_and(|cluster| cluster.state == ClusterState::Running);
         if let Some(view) = next.view() {
             (known.joined, known.unconfirmed) = (true, false);
+            known.standing = Standing::Established;
             // A catalog file may remove streams only if its generation exceeds `layout.generation`. Raise that field to
             // the highest shard generation, so that an old file cannot remove the streams that were created in etcd.
             let generations = view.shards.values().map(|state| state.generation.0);
             known.layout.generation = generations.fold(before.generation, u64::max);
         }
-        let is_held = |shape: &Shape| shape.shards.iter().any(|shard| shard.holds(&self.node));
+        let is_held = |shape: &Shape| shape.has_replica_on(&self.node);
         known
             .removed
             .extend(before.names.into_iter().filter(|(_, shape)| is_held(shape)));
@@ -266,6 +309,7 @@ impl Guard {
         let lowered = self.grace.on_catalog(next, &mut known.retention, now);
         self.agreed.clear();
         self.join_if_agreed(next);
+        self.establish_if_unopposed(next);
         lowered
     }
 
@@ -284,20 +328,44 @@ impl Guard {
         self.identity.as_ref().is_some_and(|known| known.joined)
     }
 
-    /// The shards this broker must not lead yet.
-    pub fn withheld(&self, accepted: &Catalog) -> Vec<ShardId> {
-        let me = accepted
-            .node_by_id(&self.node)
-            .filter(|_| !self.has_joined());
+    /// The shards that this broker leads, and that `is_wanted` by their name's index, their number and their assignment.
+    fn led_where(
+        &self,
+        accepted: &Catalog,
+        is_wanted: impl Fn(usize, u32, &Assignment) -> bool,
+    ) -> Vec<ShardId> {
+        let me = accepted.node_by_id(&self.node);
         let mut shards = Vec::new();
         for (at, spec) in accepted.sharded.iter().enumerate() {
             for (shard, assignment) in (0..).zip(&spec.assignments) {
-                if Some(assignment.leader()) == me && !accepted.by_hand.contains_key(&(at, shard)) {
+                if Some(assignment.leader()) == me && is_wanted(at, shard, assignment) {
                     shards.push(spec.shard_id(shard));
                 }
             }
         }
         shards
+    }
+
+    /// The shards whose placement the peers have yet to confirm (CAT-3).
+    pub fn withheld(&self, accepted: &Catalog) -> Vec<ShardId> {
+        if self.has_joined() {
+            return Vec::new();
+        }
+        self.led_where(accepted, |at, shard, _| {
+            !accepted.by_hand.contains_key(&(at, shard))
+        })
+    }
+
+    /// The shards that stay closed because their records may be on another broker or disk.
+    pub fn may_lack_records(&self, accepted: &Catalog) -> BTreeSet<ShardId> {
+        let shards = self.withheld(accepted).into_iter();
+        shards.chain(self.maybe_elsewhere(accepted)).collect()
+    }
+
+    /// Why shards stay closed until an operator acts, each reason with its remedy.
+    pub fn refusals(&self, accepted: &Catalog) -> Vec<String> {
+        let replacement = self.replacement_refusal(accepted).into_iter();
+        replacement.chain(self.reuse_refusals()).collect()
     }
 
     /// The peers that have yet to name this broker as the leader of every withheld shard.
@@ -328,22 +396,33 @@ impl Guard {
         }
     }
 
+    /// An operator has overridden the guard, which opens every shard of the accepted catalog.
+    pub fn on_override(&mut self) {
+        self.join();
+        self.establish();
+        self.identity.get_or_insert_default().reused.clear();
+    }
+
     /// Treats the placement as confirmed, so that no shard is withheld any longer for lack of the peers' agreement.
-    pub fn join(&mut self) {
+    fn join(&mut self) {
         if let Some(known) = &mut self.identity {
             known.joined = true;
             known.unconfirmed = false;
         }
     }
 
-    /// The catalog that the cores use: `accepted`, with the withheld shards marked and the retention limits and kept
-    /// groups that apply now.
+    /// The catalog that the cores use: `accepted`, with the closed shards marked, and the retention limits, kept groups
+    /// and consistency that apply now.
     pub fn in_force(&self, accepted: &Catalog) -> Catalog {
         let mut catalog = accepted.clone();
-        catalog.withheld.extend(self.withheld(accepted));
+        catalog.withheld.extend(self.may_lack_records(accepted));
+        catalog.withheld.extend(self.with_old_data(accepted));
         for spec in &mut catalog.sharded {
             let known = self.identity.as_ref();
             let title = spec.title();
+            if known.is_some_and(|known| known.filling.contains(&title)) {
+                spec.consistency = Consistency::Leader;
+            }
             if let Some(groups) = known.and_then(|known| known.keep_for.get(&title)) {
                 let first = spec.shard_id(0);
                 let mut queue = queue_of(accepted, &first).clone();

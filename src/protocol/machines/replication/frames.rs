@@ -83,6 +83,7 @@ impl RequestFrame {
             | Extension::Survey { .. }
             | Extension::SurveyOk { .. }
             | Extension::GroupNames { .. }
+            | Extension::Directory { .. }
             | Extension::Fence { .. }
             | Extension::Backup(_)
             | Extension::BackupOk(..)

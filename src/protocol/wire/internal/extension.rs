@@ -274,6 +274,13 @@ pub enum Extension {
         correlation: CorrelationId,
         names: Bytes,
     },
+    /// The id of the sender's data directory.
+    Directory {
+        correlation: CorrelationId,
+        storage: u64,
+        /// The directory takes the place of any other that the receiver remembers for the sender.
+        is_established: bool,
+    },
 }
 
 impl Extension {
@@ -338,6 +345,11 @@ impl Extension {
             ExtensionKind::GroupNames => Self::GroupNames {
                 correlation,
                 names: fields.bytes("names")?,
+            },
+            ExtensionKind::Directory => Self::Directory {
+                correlation,
+                storage: fields.u64("storage")?,
+                is_established: fields.flag("established")?,
             },
             ExtensionKind::Fence => Self::Fence {
                 correlation,
@@ -462,6 +474,16 @@ impl Extension {
                 head.put_u64(correlation.0);
                 put_prefixed(names, head);
                 ExtensionKind::GroupNames
+            }
+            Self::Directory {
+                correlation,
+                storage,
+                is_established,
+            } => {
+                head.put_u64(correlation.0);
+                head.put_u64(*storage);
+                head.put_u8(u8::from(*is_established));
+                ExtensionKind::Directory
             }
             Self::Fence {
                 correlation,

@@ -62,6 +62,7 @@ wire_codes! {
         Fetch = 0x4622,
         FetchOk = 0x4623,
         GroupNames = 0x4630,
+        Directory = 0x4631,
     }
 }
 
@@ -77,6 +78,7 @@ impl ExtensionKind {
             | Self::Trim
             | Self::Survey
             | Self::GroupNames
+            | Self::Directory
             | Self::Fence
             | Self::MultiRecords
             | Self::Backup

@@ -1,8 +1,9 @@
-//! Asks the other brokers who leads the shards that the catalog gives to a new data directory.
+//! Tells the other brokers which data directory this one runs on, and asks them who leads the shards that the catalog
+//! gives to a new directory.
 //!
-//! The question is a forward without records or credential: every release answers it with `NotLeader` and the
-//! leader's name, and none can apply it. It is asked once in the life of a directory, so it has a blocking
-//! connection and a thread for each peer, away from the data cores.
+//! That question is a forward without records or credential: every release answers it with `NotLeader` and the
+//! leader's name, and none can apply it. Both happen once after a start, so they have a blocking connection and a
+//! thread for each peer, away from the data cores.
 
 use std::error::Error;
 use std::io::ErrorKind;
@@ -11,11 +12,12 @@ use std::sync::{mpsc, Arc};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use felix_uring_protocol::catalog::guard::DirectoryAnswer;
 use felix_uring_protocol::catalog::NodeInfo;
 use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId, ShardId, ShardKind};
 use felix_uring_protocol::wire::internal::{
-    encode, on_answer_event, AckMode, CacheOp, CacheOpKind, ForwardPublish, FrameReader, Hello,
-    Message, Payloads, ShardRef, Text,
+    encode, on_answer_event, AckMode, CacheOp, CacheOpKind, ErrorCode, Extension, ForwardPublish,
+    FrameReader, Hello, Message, Payloads, ShardRef, Text,
 };
 use quinn_proto::{
     Connection, ConnectionError, DatagramEvent, Dir, Endpoint, Event, StreamId, WriteError,
@@ -27,6 +29,10 @@ use crate::quic::client_config;
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between attempts grows from the first to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// A peer that refuses the announcement of the directory may be upgraded, or get a newer catalog.
+const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(30);
+/// The correlation id of that announcement.
+pub(super) const ANNOUNCEMENT: CorrelationId = CorrelationId(1);
 /// How often the timers of a connection are run.
 const TICK: Duration = Duration::from_millis(20);
 /// Questions in flight.
@@ -35,36 +41,39 @@ const BATCH: usize = 128;
 type Failure = Box<dyn Error>;
 
 pub(super) enum Answer {
+    /// It comes before the same peer's answer about the placement.
+    Directory(DirectoryAnswer),
     /// The peer names this broker as the leader of every shard.
     Agrees,
     Objects(String),
     Silent(String),
 }
 
-/// Asks each peer until it agrees, or until this is dropped.
+/// What the peers are told and asked.
+pub(super) struct Questions {
+    pub me: NodeId,
+    pub from: IpAddr,
+    pub tls: Arc<rustls::ClientConfig>,
+    /// The announcement of the data directory, if this broker leads unreplicated shards.
+    pub directory: Option<Extension>,
+    pub shards: Vec<ShardId>,
+}
+
+/// Asks each peer until it agrees and has judged the directory, or until this is dropped.
 pub(super) struct Survey(mpsc::Receiver<(NodeId, Answer)>);
 
 impl Survey {
-    pub(super) fn start(
-        me: &NodeId,
-        from: IpAddr,
-        tls: &Arc<rustls::ClientConfig>,
-        peers: &[&NodeInfo],
-        shards: Vec<ShardId>,
-    ) -> Self {
-        let (sender, receiver) = mpsc::sync_channel(peers.len());
-        let shards: Arc<[ShardId]> = shards.into();
+    pub(super) fn start(questions: Questions, peers: &[&NodeInfo]) -> Self {
+        let (sender, receiver) = mpsc::sync_channel(2 * peers.len());
+        let questions = Arc::new(questions);
         for peer in peers {
             let inquiry = Inquiry {
-                me: me.clone(),
-                from,
-                tls: Arc::clone(tls),
+                questions: Arc::clone(&questions),
                 peer: (*peer).clone(),
-                shards: Arc::clone(&shards),
+                answers: sender.clone(),
             };
-            let sender = sender.clone();
             let thread = std::thread::Builder::new().name("join".into());
-            if let Err(error) = thread.spawn(move || inquiry.run(&sender)) {
+            if let Err(error) = thread.spawn(move || inquiry.run()) {
                 tracing::error!(peer = %peer.node_id, %error, "no thread to ask about the placement; restart the broker");
             }
         }
@@ -77,61 +86,88 @@ impl Survey {
 }
 
 struct Inquiry {
-    me: NodeId,
-    from: IpAddr,
-    tls: Arc<rustls::ClientConfig>,
+    questions: Arc<Questions>,
     peer: NodeInfo,
-    shards: Arc<[ShardId]>,
+    answers: mpsc::SyncSender<(NodeId, Answer)>,
 }
 
 impl Inquiry {
-    fn run(&self, answers: &mpsc::SyncSender<(NodeId, Answer)>) {
+    fn run(&self) {
         let mut pause = PAUSES.0;
         for attempt in 0.. {
-            let answer = self
-                .ask(attempt)
-                .unwrap_or_else(|error| match error.downcast_ref() {
+            let mut directory = DirectoryAnswer::Silent;
+            let answer = self.ask(attempt, &mut directory).unwrap_or_else(|error| {
+                match error.downcast_ref() {
                     Some(
                         lost @ (ConnectionError::TransportError(_)
                         | ConnectionError::ConnectionClosed(_)),
                     ) => Answer::Objects(format!("cannot be asked ({lost})")),
                     Some(_) | None => Answer::Silent(error.to_string()),
-                });
-            let is_last = matches!(answer, Answer::Agrees);
-            if answers.send((self.peer.node_id.clone(), answer)).is_err() || is_last {
+                }
+            });
+            let agrees = matches!(answer, Answer::Agrees);
+            let of_directory = self
+                .questions
+                .directory
+                .as_ref()
+                .map(|_| Answer::Directory(directory));
+            for answer in of_directory.into_iter().chain([answer]) {
+                if self
+                    .answers
+                    .send((self.peer.node_id.clone(), answer))
+                    .is_err()
+                {
+                    return;
+                }
+            }
+            if agrees && directory != DirectoryAnswer::Refused {
                 return;
             }
-            std::thread::sleep(pause);
+            std::thread::sleep(if agrees { PAUSE_AFTER_REFUSAL } else { pause });
             pause = (pause + pause / 8).min(PAUSES.1);
         }
     }
 
-    fn ask(&self, attempt: usize) -> Result<Answer, Failure> {
+    /// Returns the answer about the placement. The one about the directory stands even if that question fails.
+    fn ask(&self, attempt: usize, directory: &mut DirectoryAnswer) -> Result<Answer, Failure> {
+        let Questions { me, from, tls, .. } = &*self.questions;
         let (name, target) = (self.peer.node_id.as_str(), &self.peer.internal_addr);
         let addrs: Vec<_> = (target.host(), target.port()).to_socket_addrs()?.collect();
         let at = attempt
             .checked_rem(addrs.len())
             .ok_or("its name has no address")?;
-        let mut link = BlockingLink::dial(self.from, addrs[at], name, &self.tls)?;
+        let mut link = BlockingLink::dial(*from, addrs[at], name, tls)?;
         let stream = link.open_stream()?;
         let hello = Message::Hello(Hello {
             correlation: CorrelationId(0),
-            node_id: Text::shortened(self.me.as_str()),
+            node_id: Text::shortened(me.as_str()),
         });
-        if !matches!(&link.exchange(stream, &[hello])?[..], [Message::HelloOk(ok)] if ok.node_id == name)
+        if !matches!(&link.exchange(stream, &[encode(&hello)?])?[..], [Message::HelloOk(ok)] if ok.node_id == name)
         {
             return Ok(Answer::Objects(
                 "refuses the greeting, or another broker has its address".into(),
             ));
         }
-        let mut correlations = (1..).map(CorrelationId);
-        for batch in self.shards.chunks(BATCH) {
-            let questions: Vec<_> = batch.iter().zip(&mut correlations).map(question).collect();
-            let mut answers = link.exchange(stream, &questions)?;
+        if let Some(announcement) = &self.questions.directory {
+            let frame = announcement.parts()?.concat();
+            *directory = match link.exchange(stream, &[frame.into()])?[0].error_code() {
+                None => DirectoryAnswer::Remembered,
+                Some(ErrorCode::LogConflict) => DirectoryAnswer::KnowsAnother,
+                Some(
+                    ErrorCode::UnsupportedKind | ErrorCode::Malformed | ErrorCode::Unauthorized,
+                ) => DirectoryAnswer::Refused,
+                Some(code) => return Err(format!("it answers {code:?}").into()),
+            };
+        }
+        let mut correlations = (ANNOUNCEMENT.0 + 1..).map(CorrelationId);
+        for batch in self.questions.shards.chunks(BATCH) {
+            let questions = batch.iter().zip(&mut correlations).map(question);
+            let frames: Result<Vec<_>, _> = questions.map(|question| encode(&question)).collect();
+            let mut answers = link.exchange(stream, &frames?)?;
             answers.sort_by_key(Message::correlation);
             for (shard, answer) in batch.iter().zip(answers) {
                 return Ok(Answer::Objects(match answer {
-                    Message::NotLeader(told) if told.node_id == self.me.as_str() => continue,
+                    Message::NotLeader(told) if told.node_id == me.as_str() => continue,
                     Message::NotLeader(told) => {
                         format!("says that {} leads {shard}", told.node_id.as_str())
                     }
@@ -225,14 +261,9 @@ impl BlockingLink {
     }
 
     /// Sends requests and waits for as many answers.
-    fn exchange(
-        &mut self,
-        stream: StreamId,
-        requests: &[Message],
-    ) -> Result<Vec<Message>, Failure> {
+    fn exchange(&mut self, stream: StreamId, requests: &[Bytes]) -> Result<Vec<Message>, Failure> {
         let deadline = Instant::now() + TIMEOUT;
-        let frames: Result<Vec<_>, _> = requests.iter().map(encode).collect();
-        let mut unsent = frames?.concat();
+        let mut unsent = requests.concat();
         let mut answers = Vec::new();
         while answers.len() < requests.len() {
             match self.conn.send_stream(stream).write(&unsent) {

@@ -7,17 +7,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::catalog::etcd::values::Id;
 use felix_uring_protocol::catalog::guard::{Guard, Identity};
 use felix_uring_protocol::catalog::{Catalog, CatalogErrors, CatalogFile, CatalogWatch};
-use felix_uring_protocol::ids::NodeId;
+use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::wire::internal::Extension;
 use storage_uring::RecoveredSet;
 
-use super::join::{Answer, Survey};
+use super::join::{Answer, Questions, Survey, ANNOUNCEMENT};
 use super::membership;
-use super::{
-    files, is_overridden, judge, open_guard, refused, tick_retention, warn_lowered, warnings,
-};
+use super::{files, is_overridden, judge, open_guard, refused, tick_retention, warn_lowered};
 use crate::admin::SharedState;
 use crate::config::{first_replicated, Config};
 use crate::lifecycle::dir_writer::DirWriter;
@@ -34,6 +34,7 @@ const SILENCE_HOLD: Duration = Duration::from_secs(3);
 pub(in crate::lifecycle) struct CatalogKeeper {
     node: NodeId,
     dir: PathBuf,
+    storage: Id,
     writer: DirWriter,
     grace: Duration,
     state: Arc<SharedState>,
@@ -50,9 +51,10 @@ pub(in crate::lifecycle) struct CatalogKeeper {
     seen_override: Option<String>,
     survey: Option<Survey>,
     objections: BTreeMap<NodeId, String>,
-    /// Why the file on disk is refused, and why shards are withheld.
+    /// Why the file on disk is refused.
     refusal: Option<String>,
-    waiting: Option<String>,
+    /// Why shards are not served as the accepted file says.
+    waiting: Vec<String>,
 }
 
 impl CatalogKeeper {
@@ -73,10 +75,12 @@ impl CatalogKeeper {
         // The directory has left etcd, if it was there, and may be imported into another cluster.
         membership::forget(dir)
             .map_err(|error| start_error("cannot remove catalog.json", &error))?;
+        *state.peer_directories() = guard.peer_directories();
         let started = Instant::now();
         let mut keeper = Self {
             node: config.node_id.clone(),
             dir: dir.clone(),
+            storage: membership::storage_id(dir)?,
             writer: DirWriter::start(dir.clone())?,
             grace: config.retention_grace,
             state: Arc::clone(state),
@@ -93,7 +97,7 @@ impl CatalogKeeper {
             survey: None,
             objections: BTreeMap::new(),
             refusal: None,
-            waiting: None,
+            waiting: Vec::new(),
         };
         keeper.accept(started);
         keeper.save();
@@ -128,13 +132,17 @@ impl CatalogKeeper {
         }
         let is_due = now >= self.watch.due();
         let is_reloaded = is_due && self.reload(now);
-        let mut is_changed = is_reloaded | self.hear_peers();
+        let mut is_changed = is_reloaded | self.hear_peers(now);
+        is_changed |= is_due && self.watch_filling();
         // A refused file may be the attempt to take a lower retention back.
         if is_due && self.refusal.is_none() {
             let now = self.mono(now);
             is_changed |= tick_retention(&mut self.guard, now);
         }
-        if is_changed || (is_due && self.is_save_owed) {
+        let has_new_peer = self
+            .guard
+            .remember_directories(&self.state.peer_directories());
+        if is_changed || has_new_peer || (is_due && self.is_save_owed) {
             self.save();
         }
         let changed = is_changed.then(|| self.in_force());
@@ -188,9 +196,6 @@ impl CatalogKeeper {
     fn accept(&mut self, now: Instant) {
         let catalog = Arc::clone(self.running());
         let is_overridden = is_overridden(&self.guard, &self.dir, self.node.as_str(), &catalog);
-        for warning in warnings(&self.guard, &catalog) {
-            tracing::warn!("{warning}");
-        }
         if is_overridden {
             for error in self.guard.judge(&catalog) {
                 tracing::warn!("accepted by an operator's override: {}", error.cause);
@@ -198,17 +203,15 @@ impl CatalogKeeper {
         }
         warn_lowered(self.guard.accept(&catalog, self.mono(now)), self.grace);
         if is_overridden {
-            self.guard.join();
+            self.guard.on_override();
             if let Err(error) = self.writer.run(files::remove_override) {
                 tracing::warn!(%error, "the used override cannot be removed from the data directory");
             }
         }
         self.refusal = None;
         self.objections.clear();
-        self.survey = (!self.guard.has_joined()).then(|| {
-            let (peers, shards) = (self.guard.awaited(&catalog), self.guard.withheld(&catalog));
-            Survey::start(&self.node, self.dial_from, &self.tls, &peers, shards)
-        });
+        self.state.peer_directories().retain_nodes_of(&catalog);
+        self.survey = Some(self.start_survey(&catalog));
     }
 
     /// A failure does not stop the catalog: on a full disk it may be the one that frees space.
@@ -231,43 +234,96 @@ impl CatalogKeeper {
         self.is_save_owed = result.is_err();
     }
 
-    /// True when the last awaited peer has just agreed.
-    fn hear_peers(&mut self) -> bool {
-        let Some(survey) = &self.survey else {
-            return false;
+    fn start_survey(&self, catalog: &Catalog) -> Survey {
+        let untold = self.guard.untold(catalog);
+        let directory = (!untold.is_empty()).then(|| Extension::Directory {
+            correlation: ANNOUNCEMENT,
+            storage: self.storage.0,
+            is_established: self.guard.is_established(),
+        });
+        let mut peers = [untold, self.guard.awaited(catalog)].concat();
+        peers.sort_by_key(|peer| &peer.node_id);
+        peers.dedup();
+        let questions = Questions {
+            me: self.node.clone(),
+            from: self.dial_from,
+            tls: Arc::clone(&self.tls),
+            directory,
+            shards: self.guard.withheld(catalog),
         };
-        for (peer, answer) in survey.answers() {
+        Survey::start(questions, &peers)
+    }
+
+    /// True when the answers, or the end of the wait for them, may have opened or closed shards.
+    fn hear_peers(&mut self, now: Instant) -> bool {
+        let answers = Vec::from_iter(self.survey.iter().flat_map(Survey::answers));
+        let is_wait_over = self.guard.awaits_objections() && now >= self.started + SILENCE_HOLD;
+        if answers.is_empty() && !is_wait_over {
+            return false;
+        }
+        let catalog = Arc::clone(self.running());
+        let before = self.guard.may_lack_records(&catalog);
+        let had_joined = self.guard.has_joined();
+        for (peer, answer) in answers {
             match answer {
+                Answer::Directory(answer) => {
+                    self.guard
+                        .on_directory_answer(&catalog, peer.as_str(), answer);
+                }
                 Answer::Agrees => {
                     self.objections.remove(&peer);
-                    self.guard.on_agreed(self.watch.running(), peer.as_str());
+                    self.guard.on_agreed(&catalog, peer.as_str());
                 }
                 Answer::Objects(why) => drop(self.objections.insert(peer, why)),
                 Answer::Silent(why) => tracing::debug!(%peer, why, "no answer about the placement"),
             }
         }
-        if self.guard.has_joined() {
-            tracing::info!("every other broker has confirmed the placement");
-            self.survey = None;
+        if is_wait_over {
+            self.guard.stop_awaiting_objections();
         }
-        self.guard.has_joined()
+        if self.guard.has_joined() && !had_joined {
+            tracing::info!("every other broker has confirmed the placement");
+        }
+        self.save();
+        self.guard.may_lack_records(&catalog) != before
+    }
+
+    /// True when a stream or cache has become `quorum`.
+    fn watch_filling(&mut self) -> bool {
+        if self.guard.filling().next().is_none() {
+            return false;
+        }
+        let progress = self.state.shard_progress();
+        let of_shard = |shard: &ShardId| progress.get(shard).copied();
+        let filled = self.guard.on_progress(self.watch.running(), of_shard);
+        for title in &filled {
+            tracing::info!("{title} has its new replicas, and its writes now wait for a majority");
+        }
+        !filled.is_empty()
     }
 
     fn report_waiting(&mut self, now: Instant) {
         let is_early = now < self.started + SILENCE_HOLD;
-        let why = self.survey.is_some().then(|| self.why_waiting());
-        match why
-            .as_ref()
-            .filter(|_| is_early || !self.objections.is_empty())
-        {
+        let unconfirmed = (!self.guard.has_joined()).then(|| self.why_waiting());
+        let is_holding = is_early || !self.objections.is_empty();
+        match unconfirmed.as_ref().filter(|_| is_holding) {
             Some(why) => self.state.hold(HOLD, why),
+            None if self.guard.awaits_objections() => {
+                let why = "this data directory is new, and the other brokers are asked whether it replaces another";
+                self.state.hold(HOLD, why);
+            }
             None => self.state.release(HOLD),
         }
-        if !is_early && why != self.waiting {
-            if let Some(why) = &why {
+        let mut reasons = Vec::from_iter(unconfirmed.filter(|_| !is_early));
+        reasons.extend(self.guard.refusals(self.running()));
+        reasons.extend(self.guard.filling().map(|title| {
+            format!("{title} acknowledges writes from its leader's disk until its new replicas have caught up")
+        }));
+        if reasons != self.waiting {
+            for why in reasons.iter().filter(|why| !self.waiting.contains(why)) {
                 tracing::warn!("{why}");
             }
-            self.waiting = why;
+            self.waiting = reasons;
             self.publish();
         }
     }
@@ -291,7 +347,8 @@ impl CatalogKeeper {
 
     fn publish(&self) {
         let mut snapshot = catalog_snapshot(self.running(), &self.node, self.version);
-        snapshot.error = self.refusal.clone().or_else(|| self.waiting.clone());
+        let waiting = (!self.waiting.is_empty()).then(|| self.waiting.join("\n"));
+        snapshot.error = self.refusal.clone().or(waiting);
         self.state.publish_catalog(snapshot);
     }
 

@@ -53,7 +53,7 @@ pub fn check(config: &Config, catalog: &Catalog) -> Result<Vec<String>, ServeErr
         check_node(config, identity.as_ref())?;
         return membership::read_remembered(dir).map(|_| Vec::new());
     }
-    let guard = Guard::new(
+    let mut guard = Guard::new(
         node,
         authorities(config),
         identity,
@@ -64,7 +64,8 @@ pub fn check(config: &Config, catalog: &Catalog) -> Result<Vec<String>, ServeErr
         stored.get(shard).copied()
     })
     .map_err(refused)?;
-    Ok(warnings(&guard, catalog))
+    guard.accept(catalog, MonoTime::ZERO);
+    Ok(guard.refusals(catalog))
 }
 
 pub(super) fn check_node(config: &Config, identity: Option<&Identity>) -> Result<(), ServeError> {
@@ -132,7 +133,7 @@ pub fn inspect(dir: &Path, catalog: &Catalog) -> Result<(Option<Identity>, Store
     let identity = files::read_identity(dir)?;
     let needs_logs = identity
         .as_ref()
-        .is_none_or(|known| !known.declared_again(catalog).is_empty());
+        .is_none_or(|known| known.may_hold_old_data(catalog));
     if !needs_logs || is_unused(dir) {
         return Ok((identity, Stored::new()));
     }
@@ -183,11 +184,6 @@ fn is_overridden(guard: &Guard, dir: &Path, node: &str, next: &Catalog) -> bool 
 
 fn refused(errors: CatalogErrors) -> ServeError {
     ServeError::CatalogTooOld(errors.to_string())
-}
-
-fn warnings(guard: &Guard, next: &Catalog) -> Vec<String> {
-    let again = guard.identity().map(|known| known.declared_again(next));
-    again.iter().flatten().map(ToString::to_string).collect()
 }
 
 /// Fingerprints of the peer CAs. The file was validated with the configuration.

@@ -18,6 +18,7 @@ use felix_uring_protocol::machines::replication::leader::{
     HeldBackBy, OpeningPhase, QuorumWaits, Readable, ShownMark,
 };
 use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::wire::internal::ReplicaLog;
 use storage_uring::{AppendError, CommitError, Completion, LogRef};
 
 use super::shard_state::state_of;
@@ -178,7 +179,9 @@ impl<H: Host> Leading<'_, H> {
         }
         let at = led.logs.iter().position(|it| it.1 == log).unwrap_or(0);
         let must_wait = match (cx.is_on_etcd(), is_write) {
-            (false, _) => led.needs_quorum(log),
+            (false, _) => {
+                led.assignment.is_quorum && (at == 0 || led.logs[at].0 == ReplicaLog::Counters)
+            }
             // Without the lease, a `leader` write too is safe once it is committed.
             (true, true) => led.assignment.is_quorum || !led.has_lease(cx.lease_time()),
             (true, false) if led.has_lease(cx.exact_lease_time()) => led.assignment.is_quorum,
@@ -284,7 +287,7 @@ impl LedShard {
         self.reached(queue).is_some_and(|reached| reached >= end)
     }
 
-    /// On etcd every log has a commit offset, and `leader` writes may wait for the lease.
+    /// Releases the replies that no event announces: those of companion logs, and `leader` writes that wait for the lease.
     pub(super) fn review_waits<H: Host>(&mut self, cx: &mut Context<H>) {
         for queue in 0..QUEUES {
             if self.waits[queue].is_empty() {

@@ -38,7 +38,7 @@ use std::sync::Arc;
 
 use felix_uring_protocol::catalog::etcd::disks::CoreDisk;
 use felix_uring_protocol::catalog::{NameMap, NameSet, ShardRoute};
-use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId, ShardKind};
 use felix_uring_protocol::machines::ownership::{Owner, Serving, ShardView};
 use felix_uring_protocol::machines::replication::leader::{
     Dispute, FollowerIdx, OpeningPhase, QuorumWaits, ShardEvent, ShardLeader, ShownMark, Speeds,
@@ -337,6 +337,8 @@ impl Leader {
             led.review_waits(cx);
             led.review_held(cx, &mut self.held);
             self.lingering.watch(cx, id, led);
+        } else if led.shard.kind == ShardKind::Cache {
+            led.review_waits(cx);
         }
         if let Some(machine) = &led.machine {
             for (follower, it) in (0..).map(FollowerIdx).zip(&led.followers) {

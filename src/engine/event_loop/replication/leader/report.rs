@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::catalog::guard::Progress;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::machines::replication::leader::{
@@ -14,7 +15,7 @@ use felix_uring_protocol::machines::replication::types::log_word;
 use super::health::HealthTally;
 use super::{Leader, LedShard};
 use crate::event_loop::context::Context;
-use crate::event_loop::host::Host;
+use crate::event_loop::host::{Host, Storage};
 use crate::metrics::{HaltLabel, ShipOutcome};
 use crate::shared::lag::FollowerLag;
 use crate::shared::{BehindSnapshot, HaltedSnapshot, ReplicationSnapshot, ShardFailure};
@@ -69,6 +70,14 @@ impl LedShard {
         all.shards_open += u64::from(machine.is_open());
         all.lag_records = all.lag_records.max(machine.lag());
         all.rebuilding += machine.rebuilding() as u64;
+        if !cx.is_on_etcd() && !self.assignment.is_quorum {
+            let progress = Progress {
+                generation: self.assignment.generation,
+                durable: cx.storage.durable_tail(self.main_log()),
+                committed: machine.mark(),
+            };
+            all.progress.push((Arc::clone(&self.shard), progress));
+        }
         for replica in machine.halted() {
             tally.halted += 1;
             if all.halted.len() < MAX_LISTED_HALTS {

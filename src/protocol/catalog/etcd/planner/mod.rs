@@ -80,6 +80,10 @@ impl Planner {
         let mut deposed: BTreeMap<_, usize> = BTreeMap::new();
         let mut placer = None;
         for (name, spec) in view.specs.iter().filter(|it| !view.is_dormant(it.0)) {
+            if let Some(steps) = view.begin_quorum(name) {
+                rest.extend(steps);
+                continue;
+            }
             let mut existing = 0;
             for (id, state) in view.shards_of(name) {
                 existing += 1;

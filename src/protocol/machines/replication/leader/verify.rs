@@ -16,7 +16,7 @@ use crate::machines::replication::types::{log_word, LogState, ReplicaLog, Replic
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OwnLog {
     pub tail: u64,
-    generation: Option<Generation>,
+    pub generation: Option<Generation>,
     /// This broker led `generation`, so no replica has more records of that generation unless this broker lost some.
     led_it: bool,
     /// The generation at which an operator accepted the loss of committed records, and where the log ended then.

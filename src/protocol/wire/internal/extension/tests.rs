@@ -95,6 +95,11 @@ fn our_own_kinds_round_trip_and_no_shorter_body_decodes() {
             correlation,
             report: Bytes::from_static(b"report"),
         },
+        Extension::Directory {
+            correlation,
+            storage: 7,
+            is_established: true,
+        },
         Extension::GroupNames {
             correlation,
             names: Bytes::from_static(b"names"),

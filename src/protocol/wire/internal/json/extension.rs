@@ -87,6 +87,11 @@ fn to_json(kind: ExtensionKind, message: &Extension) -> Value {
         Extension::Survey { known, .. } => json!({"known": known.to_string()}),
         Extension::SurveyOk { report, .. } => json!({"report": to_hex(report)}),
         Extension::GroupNames { names, .. } => json!({"names": to_hex(names)}),
+        Extension::Directory {
+            storage,
+            is_established,
+            ..
+        } => json!({"storage": storage.to_string(), "established": is_established}),
         Extension::Fence { shard, log, .. } => {
             json!({"shard": shard_to_json(shard), "log": log.code()})
         }

@@ -103,6 +103,7 @@ impl<G: ReportGate> ShardLeader<G> {
         if before != OpeningPhase::Open && self.opening.is_open() {
             self.events.push_back(ShardEvent::Opened);
             self.advance_mark();
+            self.advance_counters();
         }
     }
 }

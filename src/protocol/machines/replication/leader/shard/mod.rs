@@ -2,6 +2,7 @@
 //! the commit offset.
 
 mod commit_offset;
+mod counters;
 mod discards;
 mod in_sync;
 mod invariants;
@@ -68,6 +69,8 @@ pub struct ShardLeader<G = MajorityAlone> {
     gate: G,
     /// With etcd: the in-sync replicas, which decide the commit offset. `None` with a catalog file.
     in_sync: Option<Box<in_sync::InSync>>,
+    /// With a catalog file, for a `quorum` cache: the commit offset of its counters.
+    counter_quorum: Option<Box<counters::CounterQuorum>>,
     /// The report of followers' offsets that `gate` is still storing in the catalog, and the commit offset, if any,
     /// that may take effect once it is stored.
     pending_report: Option<(ReportId, Option<u64>)>,
@@ -133,6 +136,7 @@ impl<G: ReportGate> ShardLeader<G> {
                 .map_or(0, |log| log.state.commit.max(log.state.base)),
             gate,
             in_sync: None,
+            counter_quorum: None,
             asks_status: false,
             verifying: None,
             dispute: None,
@@ -178,6 +182,7 @@ impl<G: ReportGate> ShardLeader<G> {
             self.advance_mark();
             self.note_idle_companions();
         }
+        self.advance_counters();
     }
 
     /// Whether [`Self::next_ask`] may have a request for that follower.
@@ -210,6 +215,12 @@ impl<G: ReportGate> ShardLeader<G> {
         }
         let view = self.view(at);
         let mut limits = self.spec.limits;
+        if let (0, Want::Fetch { from }) = (at, want) {
+            let sendable_end = self.sendable_end(usize::from(follower.0));
+            let sendable = u32::try_from(sendable_end.saturating_sub(from)).unwrap_or(u32::MAX);
+            // The one record with which a comparison begins is sent in any case.
+            limits.batch_records = limits.batch_records.min(sendable.max(1));
+        }
         let shipped = &mut self.logs[at];
         let log = shipped.log;
         if let (ReplicaLog::GroupCursors, Want::Fetch { from }) = (log, want) {
@@ -315,6 +326,7 @@ impl<G: ReportGate> ShardLeader<G> {
         if !is_taken {
             self.on_any_answer(follower, log, id, answer, now, slots);
         }
+        self.advance_counters();
         if self.violation.is_some() {
             self.give_slots_back(slots);
         }
@@ -505,6 +517,7 @@ impl<G: ReportGate> ShardLeader<G> {
         self.ask_again(place);
         // If reconnecting ended the follower's halt, its offset counts again and may raise the commit offset.
         self.advance_mark();
+        self.advance_counters();
     }
 
     /// The catalog was reloaded, and this shard's assignment is unchanged.
@@ -518,6 +531,7 @@ impl<G: ReportGate> ShardLeader<G> {
             }
         }
         self.advance_mark();
+        self.advance_counters();
     }
 
     /// When [`Self::on_time`] is next due; `None` if no timer is running, as on an idle shard.
@@ -559,6 +573,7 @@ impl<G: ReportGate> ShardLeader<G> {
         }
         if has_resumed {
             self.advance_mark();
+            self.advance_counters();
         }
         self.verify(now);
     }

@@ -74,6 +74,9 @@ impl<G: ReportGate> ShardLeader<G> {
                 // companion log until the shard is open.
                 _ if self.is_verifying() || (at > 0 && !self.is_open()) => false,
                 Want::Probe { .. } | Want::Truncation { .. } => true,
+                Want::Fetch { from } if at == 0 && self.is_open() && cursor.is_started => {
+                    from < self.sendable_end(usize::from(follower.0))
+                }
                 Want::Fetch { .. } => {
                     (self.opening.is_open() || cursor.probe_refused || !cursor.is_started)
                         && self.is_in_turn(at, follower)

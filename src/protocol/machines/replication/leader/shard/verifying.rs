@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use super::counters::{CounterQuorum, COUNTERS};
 use super::{RebuildSlots, ReportGate, ShardEvent, ShardLeader, ShardSpec};
 use crate::machines::replication::leader::cursor::Cursor;
 use crate::machines::replication::leader::halt::HaltReason;
@@ -47,6 +48,7 @@ impl ShardLeader {
                 expected: followers,
             });
             leader.asks_status = true;
+            leader.counter_quorum = CounterQuorum::of(&leader.spec, logs);
             (0..followers).for_each(|place| leader.ask_again(place));
         }
         Ok(leader)
@@ -91,10 +93,19 @@ impl<G: ReportGate> ShardLeader<G> {
             if standing == Standing::Proof {
                 return Some((standing, at));
             }
-            // Only the main log decides whether a follower counts towards the majority that the leader needs to open.
-            // Each companion log may be longest on a different replica, so comparing those too could leave no replica
+            // The main log decides whether a follower counts towards the majority that the leader needs to open. Each
+            // log of the groups may be longest on a different replica, so comparing those too could leave no replica
             // able to lead.
             of_main = of_main.or((at == 0).then_some((standing, 0)));
+        }
+        if let Some(of_counters) = self.standing_of_counters(place) {
+            of_main = of_main.map(|found| {
+                if of_counters > found.0 {
+                    (of_counters, COUNTERS)
+                } else {
+                    found
+                }
+            });
         }
         // With etcd the leader was in sync and has all committed records, so it may open even if a follower's log is
         // longer or newer.

@@ -399,9 +399,10 @@ impl<G: ReportGate> ShardLeader<G> {
 
     /// The commit offset of the shard's log at index `at`. With a catalog file only the main log has one.
     pub fn commit_offset(&self, at: usize) -> Option<u64> {
-        match at {
-            0 => self.mark.get(),
-            _ => Some(self.in_sync.as_ref()?.committed?[at]),
+        match (at, &self.counter_quorum) {
+            (0, _) => self.mark.get(),
+            (_, Some(counters)) => counters.committed,
+            (_, None) => Some(self.in_sync.as_ref()?.committed?[at]),
         }
     }
 
