@@ -4,6 +4,7 @@
 //! their size. Uses the broker's own decoders. The commands that change a directory are in `give_up`.
 
 mod give_up;
+mod next_offset;
 mod spread;
 
 use std::io::Write;
@@ -72,7 +73,8 @@ enum LogCommand {
         felix-uring log delete /var/lib/felix-uring --stream t1/default/events --dry-run\n  \
         felix-uring log delete /var/lib/felix-uring --cache t1/default/primary --shard 0 --yes\n\n\
         Group positions, dead letters and counters go too; the accepted generation stays. Other\n\
-        brokers keep their replicas. The space comes back while the broker runs.")]
+        brokers keep their replicas. Unless they refill the shard, its offsets and versions go on\n\
+        above all earlier ones. The space comes back while the broker runs.")]
     Delete(give_up::DeleteArgs),
     /// Tell a cluster on etcd that this directory may lack records, as after restoring a backup
     #[command(after_help = "Examples:\n  \

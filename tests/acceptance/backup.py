@@ -33,7 +33,6 @@ from runbooks import (
 
 CACHE, GROUP = ("t1", "default", "primary"), (*EVENTS, 0, "readers")
 NAMES = (("stream", "events", 1), ("stream", "logs", 3), ("cache", "primary", 3))
-NEXT_USE = 10**14
 DIRECTORY = "/var/lib/felix-backup"
 PAGE = {
     text.split("\n")[0]: [textwrap.dedent(it) for it in re.findall(r"(?ms)^ *```\w+\n(.*?)^ *```", text)]
@@ -152,8 +151,11 @@ class Acknowledged:
             payload = os.urandom(256 << 10) + bytes(256 << 10)
             self.events[patiently(client.publish, *EVENTS, payload)] = payload
 
-    def compare(self, client, shift):
+    def compare(self, client):
+        """Returns the amount that the restore has added to the offsets of `events`."""
         stored = {}
+        with patiently(client.subscribe, *EVENTS, start="earliest") as events:
+            shift = events.next_event(timeout=PATIENCE_S).offset
         with patiently(client.subscribe, *EVENTS, start="earliest") as events:
             while max(self.events) not in stored:
                 event = events.next_event(timeout=PATIENCE_S)
@@ -161,7 +163,8 @@ class Acknowledged:
         assert not [offset for offset, payload in self.events.items() if stored.get(offset) != payload]
         with patiently(client.subscribe_sharded, *LOGS, start="earliest") as events:
             records = [events.next_event(PATIENCE_S).event for _ in self.logs]
-        assert {bytes(it.payload): it.offset - NEXT_USE for it in records} == self.logs
+        first = min(it.offset for it in records)
+        assert first > 0 and {bytes(it.payload): it.offset - first for it in records} == self.logs
         for key, value in self.values.items():
             state = patiently(client.state_get, *EVENTS, b"", key)
             assert (state.value, state.version - shift) == self.state[key]
@@ -171,6 +174,7 @@ class Acknowledged:
         assert client.group_poll(*GROUP, max_records=1, wait=5)[0].offset == self.position + shift
         assert client.publish(*EVENTS, b"after the restore") > max(self.events) + shift
         print(f"{len(self.events) + len(self.logs)} records and {3 * len(self.values)} values compared;", end=" ")
+        return shift
 
 
 def back_up(site):
@@ -224,7 +228,8 @@ def drill(catalog):
     site = Site(catalog, hosts=4 if catalog == "etcd" else 2, cores=2, has_names=False)
     site.run(restore_cluster if site.on_etcd else f"{restore_cluster.splitlines()[0]}\n{restore_file}")
     with patiently(connect, site.numbers) as client:
-        written.compare(client, NEXT_USE)
+        first_shift = written.compare(client)
+        assert first_shift > max(written.events)
     if not site.on_etcd:
         return
 
@@ -241,9 +246,10 @@ def drill(catalog):
     site.run(same_name)
     site.run(earlier.replace("2026-01-31T12:00:00Z", time.strftime("%FT%TZ", time.gmtime(written.early_s))))
     with connect() as client:
-        # The abandoned restore counts as a use of the name.
-        written.compare(client, 3 * NEXT_USE)
-        assert client.publish(*EVENTS[:2], "events-before", b"next") == written.early_end
+        assert written.compare(client) > first_shift + max(written.events)
+        with client.subscribe(*EVENTS[:2], "events-before", start="earliest") as events:
+            shift = events.next_event(timeout=PATIENCE_S).offset
+        assert client.publish(*EVENTS[:2], "events-before", b"next") == shift + written.early_end
 
 
 def main(args):

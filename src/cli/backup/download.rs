@@ -1,5 +1,7 @@
 //! Reads from each shard's leader the committed records that the directory lacks.
 //!
+//! The ends of all logs of a shard are fixed before any of them is read, so that the backup shows one moment.
+//!
 //! All logs of a shard are read from one leader at one generation. After a failover the shard starts over, and reuses
 //! the files whose last record the new leader confirms. A later backup finds what is new in the same way.
 
@@ -8,11 +10,12 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
 use felix_uring_protocol::catalog::etcd::key::{Key, Name};
 use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::ids::{NodeId, ShardId};
+use felix_uring_protocol::ids::{NodeId, ShardId, ShardKind};
 use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::wire::internal::{BackupAnswer, BackupOp, ReplicaLog};
 use storage_uring::segment_pool::free_bytes;
@@ -25,8 +28,10 @@ use crate::remote::cluster::{locked, Cluster};
 use crate::remote::link::{Link, LogAt};
 use crate::remote::workers::{Attempt, Fault, Worker};
 
-/// How often retention or compaction may overtake the reading of one log.
+/// How often retention or compaction may overtake the reading of one shard.
 const MAX_RESTARTS: usize = 16;
+/// How often a stream's pin is renewed while the logs of its groups are read.
+const PIN_PERIOD: Duration = Duration::from_secs(5);
 
 pub(super) struct Download<'a> {
     pub cluster: &'a Cluster,
@@ -50,6 +55,22 @@ struct LogReader<'a, 'pool> {
     leader: &'a NodeId,
     at: LogAt<'a>,
     dir: PathBuf,
+    /// When the pin of the shard's records was last renewed.
+    pinned_at: Instant,
+}
+
+/// The order in which the ends of a shard's logs are fixed. Each log comes before those that it refers to.
+const fn in_order_of_reference(kind: ShardKind) -> &'static [ReplicaLog] {
+    match kind {
+        // A position passes a failed record only once its dead letter is stored, and both name stored records.
+        ShardKind::Stream => &[
+            ReplicaLog::GroupCursors,
+            ReplicaLog::GroupDeadLetters,
+            ReplicaLog::Stream,
+        ],
+        // A value may hold a number that a counter gave out, which the restored counter must not give out again.
+        ShardKind::Cache => &[ReplicaLog::Cache, ReplicaLog::Counters],
+    }
 }
 
 impl Download<'_> {
@@ -68,26 +89,24 @@ impl Download<'_> {
                 false => Ok(None),
             };
         };
-        // Positions come first, then dead letters, then records: each refers only to what was stored before it.
-        let (main, others) = logs_of(shard.kind).split_at(1);
-        let mut saved = Vec::new();
-        for &log in others.iter().chain(main) {
-            let at = LogAt {
-                shard,
-                log,
-                generation: state.generation,
-            };
-            let mut reader = LogReader {
-                download: self,
-                worker: &mut *worker,
-                leader: &state.leader.node,
-                at,
-                dir: self.directory.log_dir(shard, log),
-            };
-            saved.push(reader.save()?);
+        let at = LogAt::main(shard, state.generation);
+        let mut reader = LogReader {
+            download: self,
+            worker,
+            leader: &state.leader.node,
+            at,
+            dir: self.directory.log_dir(shard, at.log),
+            pinned_at: Instant::now(),
+        };
+        // What is still needed of trimmed records has been copied to the log's tail, so a trim calls for new bounds.
+        for _ in 0..MAX_RESTARTS {
+            if let Some(saved) = reader.save_all()? {
+                return Ok(Some(saved));
+            }
+            reader.worker.is_urgent = true;
         }
-        saved.rotate_right(1);
-        Ok(Some(saved))
+        let text = "its records are trimmed faster than they are read; raise or drop --rate, or keep them longer";
+        Err(CommandError::failed(text).into())
     }
 }
 
@@ -96,54 +115,78 @@ impl LogReader<'_, '_> {
         self.worker.link(self.download.cluster, self.leader)
     }
 
-    /// Sends a request that also keeps retention from trimming a stream at `from` and above.
-    fn send_pinning(&mut self, op: BackupOp, from: u64, end: u64) -> Attempt<()> {
-        let (at, id) = (self.at, self.download.id.to_be_bytes());
-        let data = if at.log == ReplicaLog::Stream {
-            &id[..]
-        } else {
-            &[]
-        };
-        self.link()?
-            .send(at, op, from, end, Bytes::copy_from_slice(data))
+    fn turn_to(&mut self, log: ReplicaLog) {
+        self.at.log = log;
+        self.dir = self.download.directory.log_dir(self.at.shard, log);
     }
 
+    /// Sends a request that also keeps retention from trimming a stream at `from` and above.
+    fn send_pinning(&mut self, at: LogAt, op: BackupOp, from: u64, end: u64) -> Attempt<()> {
+        let data = match at.log {
+            ReplicaLog::Stream => Bytes::copy_from_slice(&self.download.id.to_be_bytes()),
+            _ => Bytes::new(),
+        };
+        self.link()?.send(at, op, from, end, data)
+    }
+
+    /// Moves the pin of a stream's records to `from`. No request may be in flight.
     fn pin(&mut self, from: u64) -> Attempt<()> {
-        if self.at.log == ReplicaLog::Stream {
-            self.send_pinning(BackupOp::Read, from, 0)?;
+        let at = LogAt::main(self.at.shard, self.at.generation);
+        if at.log == ReplicaLog::Stream {
+            self.send_pinning(at, BackupOp::Read, from, 0)?;
             self.link()?.receive()?;
+            self.pinned_at = Instant::now();
         }
         Ok(())
     }
 
-    fn save(&mut self) -> Attempt<SavedLog> {
-        // What is still needed of trimmed records has been copied to the log's tail, so a trim calls for new bounds.
-        for _ in 0..MAX_RESTARTS {
-            self.send_pinning(BackupOp::Bounds, 0, 0)?;
-            let BackupAnswer {
-                base,
-                end,
-                mut data,
-            } = self.link()?.receive()?;
-            let history =
-                std::iter::from_fn(|| data.try_get_u64().ok().zip(data.try_get_u64().ok()))
-                    .collect();
-            let mut files = self.reuse(base..end)?;
-            let from = files.last().map_or(base, |it| it.end);
-            if let Some(new) = self.copy(from..end, LogWriter::after(&self.dir, files.last()))? {
-                self.pin(UNPINNED)?;
-                files.extend(new);
-                return Ok(SavedLog {
-                    base,
-                    end,
-                    history,
-                    files,
-                });
-            }
-            self.worker.is_urgent = true;
+    /// Keeps all records of the stream while another log is read: the saved positions may need any of them.
+    fn keep_all_pinned(&mut self) -> Attempt<()> {
+        if self.at.log != ReplicaLog::Stream && self.pinned_at.elapsed() >= PIN_PERIOD {
+            self.pin(0)?;
         }
-        let text = "its records are trimmed faster than they are read; raise or drop --rate, or keep them longer";
-        Err(CommandError::failed(text).into())
+        Ok(())
+    }
+
+    /// The log's committed offsets, without files.
+    fn bounds(&mut self) -> Attempt<SavedLog> {
+        self.send_pinning(self.at, BackupOp::Bounds, 0, 0)?;
+        let BackupAnswer {
+            base,
+            end,
+            mut data,
+        } = self.link()?.receive()?;
+        let history = std::iter::from_fn(|| data.try_get_u64().ok().zip(data.try_get_u64().ok()));
+        Ok(SavedLog {
+            base,
+            end,
+            history: history.collect(),
+            files: Vec::new(),
+        })
+    }
+
+    /// `None` if records of a log were trimmed before they were read.
+    fn save_all(&mut self) -> Attempt<Option<SavedShard>> {
+        let kind = self.at.shard.kind;
+        let mut logs = Vec::new();
+        for &log in in_order_of_reference(kind) {
+            self.turn_to(log);
+            logs.push((log, self.bounds()?));
+        }
+        logs.sort_by_key(|(log, _)| logs_of(kind).iter().position(|listed| listed == log));
+        // The main log is read last: the others are small, and compaction soon replaces their records.
+        for (log, saved) in logs.iter_mut().rev() {
+            self.turn_to(*log);
+            saved.files = self.reuse(saved.base..saved.end)?;
+            let last = saved.files.last();
+            let from = last.map_or(saved.base, |file| file.end);
+            let Some(new) = self.copy(from..saved.end, LogWriter::after(&self.dir, last))? else {
+                return Ok(None);
+            };
+            saved.files.extend(new);
+        }
+        self.pin(UNPINNED)?;
+        Ok(Some(logs.into_iter().map(|(_, saved)| saved).collect()))
     }
 
     /// The chain of whole files that the backup continues. Lost files are read again, which mends earlier backups too.
@@ -173,7 +216,10 @@ impl LogReader<'_, '_> {
             let usable = download.directory.usable_files(&dir)?;
             let chain = reusable_files(usable, offsets.clone(), |it| self.is_in_log(it))?;
             for file in chain.iter().filter(|_| !download.trusts_files) {
-                self.pin(lost.first().unwrap_or(file).first)?;
+                match self.at.log {
+                    ReplicaLog::Stream => self.pin(lost.first().unwrap_or(file).first)?,
+                    _ => self.keep_all_pinned()?,
+                }
                 lost.extend((!self.is_whole(file)).then_some(file));
             }
             if lost.is_empty() {
@@ -222,7 +268,7 @@ impl LogReader<'_, '_> {
 
     fn copy_blocks(&mut self, offsets: Range<u64>, writer: &mut LogWriter) -> Attempt<bool> {
         let request = |reader: &mut Self, from| match from < offsets.end {
-            true => reader.send_pinning(BackupOp::Read, from, offsets.end),
+            true => reader.send_pinning(reader.at, BackupOp::Read, from, offsets.end),
             false => Ok(()),
         };
         let mut next = offsets.start;
@@ -233,6 +279,7 @@ impl LogReader<'_, '_> {
             };
             let first = next;
             next += block.count();
+            self.keep_all_pinned()?;
             // The broker reads the next block while this one is compressed and written.
             request(self, next)?;
             self.worker.pace(&block)?;

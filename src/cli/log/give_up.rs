@@ -13,6 +13,7 @@ use felix_uring_server::lifecycle::identity::membership;
 use storage_uring::offline::{Editor, Keep, Reader};
 use storage_uring::{LogKind, LogName, StorageError};
 
+use super::next_offset::Placement;
 use super::{check_data_dir, damage_line, open, storage_error, title, MAX_THREADS};
 use crate::exit::{output_error, CommandError, Exit};
 use crate::serve::command_error;
@@ -24,7 +25,7 @@ const DISOWN_PLAN: &str = "The directory gets a new storage id: none of its repl
 
 const REUSE_WARNING: &str = "WARNING: where the end of a log is lost, its offsets are given out again, and a log of which nothing is left\n\
     starts at 0. Reset the consumers of these streams, or start a shard above every offset they have seen with\n\
-    the --next-offset option of `log delete`.";
+    `log delete`.";
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("consent").required(true))]
@@ -71,8 +72,8 @@ pub(super) struct DeleteArgs {
     /// Only this shard
     #[arg(long, value_name = "N")]
     shard: Option<u32>,
-    /// Offset of the stream's next record, instead of 0
-    #[arg(long, value_name = "OFFSET", conflicts_with = "cache", value_parser = clap::value_parser!(u64).range(..1 << 62))]
+    /// Offset of the next record [default: above all earlier ones, or 0 for a replica that its leader refills]
+    #[arg(long, value_name = "OFFSET", value_parser = clap::value_parser!(u64).range(..1 << 62))]
     next_offset: Option<u64>,
 }
 
@@ -260,13 +261,16 @@ pub(super) fn delete(args: &DeleteArgs, out: &mut dyn Write) -> Result<Exit, Com
         let dir = args.target.dir.display();
         return Err(CommandError::usage(format!("no such shard of {path} is stored here; `felix-uring log inspect {dir}` lists the logs")));
     }
+    let placement = Placement::read(check_data_dir(&args.target.dir)?.main())?;
     let (mut plan, mut logs) = (Vec::new(), Vec::new());
     for log in shards.into_iter().flat_map(logs_of) {
-        let next = args
-            .next_offset
-            .filter(|_| log.kind == LogKind::Stream)
-            .unwrap_or(0);
-        let records = reader.log(&log).map_or(0, |it| it.tail - it.base);
+        let stored = reader.log(&log);
+        let next = match args.next_offset {
+            _ if !matches!(log.kind, LogKind::Stream | LogKind::Cache) => 0,
+            Some(next) => next,
+            None => placement.next_offset(&log, stored.as_ref())?,
+        };
+        let records = stored.map_or(0, |stored| stored.tail - stored.base);
         plan.push(format!(
             "{log}: delete {records} records; the next record gets offset {next}"
         ));

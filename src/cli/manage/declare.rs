@@ -68,7 +68,7 @@ pub(super) fn subject(text: &str) -> std::result::Result<Subject, &'static str> 
     }
 }
 
-pub(super) fn one_of<T: Copy + Send + Sync + 'static>(
+pub(crate) fn one_of<T: Copy + Send + Sync + 'static>(
     [first, second]: [(&'static str, T); 2],
 ) -> impl TypedValueParser<Value = T> {
     PossibleValuesParser::new([first.0, second.0]).map(move |word| {

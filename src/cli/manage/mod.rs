@@ -30,6 +30,7 @@ use std::io::Write;
 use clap::Subcommand;
 
 use super::exit::{CommandError, Exit};
+pub(super) use declare::one_of;
 pub(super) use session::{announce, ask, listing, seconds};
 pub(super) use tenant::describe_quotas;
 

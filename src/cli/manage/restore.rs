@@ -12,7 +12,7 @@ use felix_uring_protocol::catalog::etcd::key::{Key, Name};
 use felix_uring_protocol::catalog::etcd::placement::Placer;
 use felix_uring_protocol::catalog::etcd::shard::{min_in_sync, ShardState};
 use felix_uring_protocol::catalog::etcd::store::Step;
-use felix_uring_protocol::catalog::etcd::values::{ClusterState, Spec, TenantKeys};
+use felix_uring_protocol::catalog::etcd::values::{ClusterState, Gone, Spec, TenantKeys};
 use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
 use felix_uring_protocol::catalog::queue::{queue_of_spec, WORK_QUEUES};
 use felix_uring_protocol::catalog::Consistency;
@@ -104,6 +104,24 @@ impl EtcdCatalog {
                 true => Ok(Vec::new()),
                 false => Ok(vec![tenant::step(view, id, Some(keys))?]),
             })
+    }
+
+    /// Makes a later use of each name begin at its offset, unless the catalog knows the name.
+    pub(crate) fn add_removed(&self, next_offsets: &BTreeMap<&Name, u64>) -> Result<()> {
+        self.store.apply(|view| {
+            let unknown = next_offsets.iter().filter(|(name, _)| {
+                !view.specs.contains_key(name) && !view.gone.contains_key(name)
+            });
+            let steps = unknown.map(|(&name, &next_offset)| {
+                let gone = Gone {
+                    next_offset,
+                    ..Gone::default()
+                };
+                Step::put(&Key::Gone(name.clone()), 0, &gone)
+                    .if_unchanged(&Key::Spec(name.clone()), 0)
+            });
+            Ok(steps.collect())
+        })
     }
 
     /// Declares the names as being restored, in as few transactions as etcd allows. Brokers learn of it a moment later.

@@ -2,6 +2,7 @@
 //! `ARGUMENT` of its type. An older broker ignores that argument.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -45,7 +46,7 @@ impl Inquiry for BrokerFacts {
 }
 
 /// The room on the core that would hold the request's shard.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct ShardRoom {
@@ -58,6 +59,10 @@ pub struct ShardRoom {
     pub key_bytes: u64,
     /// What the core already stores of the shard, as after an interrupted restore.
     pub stored_bytes: u64,
+    /// The offsets of the shard's main log on that core.
+    pub offsets: Range<u64>,
+    /// The name of the restore that wrote the main log, unless a client has written to it since.
+    pub restore: Option<String>,
 }
 
 impl Inquiry for ShardRoom {

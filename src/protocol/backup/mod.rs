@@ -22,7 +22,9 @@ pub use inquiry::{
 pub use manifest::{log_directory, totals, Gap, Manifest, Notes, SavedLog, SavedShard};
 pub use pins::{Pins, UNPINNED};
 pub use rebase::{rebase_groups, TimeLimit};
-pub use renumber::{last_of_use, renumber, start_of_next_use, start_of_use};
+pub use renumber::{
+    last_of_use, renumber, start_after_deletion, start_of_next_use, start_of_restore, start_of_use,
+};
 
 /// The version of manifests and data files.
 const VERSION: u32 = 1;

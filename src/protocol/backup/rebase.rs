@@ -82,7 +82,11 @@ pub fn rebase_groups(
             let (position, written_at) = of_position_value(value).ok()?;
             let end = end.min(history.end_of(written_at));
             let ends = KnownEnds::of([(Generation(u64::MAX), end)]);
-            Progress::decode(Some(value), &ends).encode(position.min(end), generation)
+            Progress::decode(Some(value), &ends).encode_in_place_of(
+                value,
+                position.min(end),
+                generation,
+            )
         } else {
             let (entry, written_at) = DeadEntry::of_value(value).ok()?;
             match of_dead_key(key).ok()?.0 {

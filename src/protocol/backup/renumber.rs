@@ -3,10 +3,12 @@
 //! A log has no gaps, so new records can only start above the lost ones if the saved records move there too. Every
 //! offset that a record mentions moves with them, except the versions of a cache's keys, which clients hold as tokens.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use super::Block;
-use crate::catalog::etcd::removal::{MAX_FIRST_OFFSET, OFFSETS_PER_USE};
+use crate::catalog::etcd::removal::{MAX_FIRST_OFFSET, OFFSETS_PER_USE, OFFSET_STEP};
 use crate::machines::cache::record::{copied_version, copy_of, ValueRecord};
 use crate::machines::group::entry::{dead_key, of_dead_key, of_position_value, KnownEnds};
 use crate::machines::group::progress::Progress;
@@ -27,6 +29,24 @@ pub fn start_of_use(offset: u64) -> u64 {
 /// The first offset of the use after that one; `None` if the name has no offsets left.
 pub fn start_of_next_use(offset: u64) -> Option<u64> {
     Some(start_of_use(offset).saturating_add(OFFSETS_PER_USE)).filter(|it| *it <= MAX_FIRST_OFFSET)
+}
+
+/// The first offset for a restore at `now_us` of a name that is known to have reached `highest`; `None` if the name has
+/// no offsets left.
+///
+/// After the loss of a cluster, nobody knows of the restores and uses since the last backup, and they may have taken the
+/// same range. So the clock chooses the place in the lower half of that range, with one offset for each microsecond.
+pub fn start_of_restore(highest: u64, now_us: u64) -> Option<u64> {
+    Some(start_of_next_use(highest)? + now_us % (OFFSETS_PER_USE / 2))
+}
+
+/// Where a shard's log begins again once the records at `offsets` are deleted by hand. Replicas whose ends differ get the
+/// same result, and so does a log that has stayed empty since such a deletion.
+pub fn start_after_deletion(offsets: Range<u64>) -> u64 {
+    if offsets.is_empty() && offsets.end > 0 && offsets.end.is_multiple_of(OFFSET_STEP) {
+        return offsets.end;
+    }
+    (offsets.end + OFFSET_STEP / 2 + 1).next_multiple_of(OFFSET_STEP)
 }
 
 /// Rewrites the block that was saved at offset `first` of `log`, for a shard whose main log moves up by `shift`.
@@ -77,7 +97,7 @@ fn shifted_position(record: &[u8], shift: u64) -> Option<Bytes> {
             .finished
             .insert(moved(range.start)..moved(range.end));
     }
-    let shifted = progress.encode(moved(position), generation);
+    let shifted = progress.encode_in_place_of(value, moved(position), generation);
     *value = &shifted;
     Some(record.encode())
 }

@@ -323,6 +323,8 @@ pub struct LogView {
     pub tail: u64,
     /// One past the last durable record, leaving out records that a pending truncation is about to drop.
     pub durable_tail: u64,
+    /// The highest generation on any record or event, even one that has been deleted since.
+    pub generation: u64,
     /// Highest accepted generation that is durable.
     pub accepted: u64,
     /// The commit offset, as far as this replica knows it: a majority holds every record below it.

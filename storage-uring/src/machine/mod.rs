@@ -430,6 +430,7 @@ impl CommitMachine {
             base: state.base,
             tail: state.tail,
             durable_tail: self.durable_tail(log),
+            generation: state.generation,
             accepted: state.control.accepted,
             commit: self.commit_offset(log),
             history: state.control.history.clone(),

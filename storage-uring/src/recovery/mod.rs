@@ -105,8 +105,10 @@ struct RecoveredLog {
     seed: LogSeed,
     /// The recovered accepted generation. Still valid after a core has taken `seed`.
     accepted: u64,
-    /// The log has held records since it was last deleted, or is damaged. Still valid after a core has taken `seed`.
+    /// The log has a tail above 0, or is damaged. Still valid after a core has taken `seed`.
     has_data: bool,
+    /// The log is not empty, or is damaged. Still valid after a core has taken `seed`.
+    has_records: bool,
     taken_by: Option<u16>,
     /// See [`RecoveredSet::note_removed`].
     is_removed: bool,
@@ -118,6 +120,7 @@ impl RecoveredLog {
             name,
             accepted: seed.control.accepted,
             has_data: seed.tail > 0 || seed.damage.is_some(),
+            has_records: seed.tail > seed.base || seed.damage.is_some(),
             seed,
             taken_by: None,
             is_removed: false,

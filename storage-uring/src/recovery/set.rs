@@ -36,11 +36,11 @@ impl RecoveredSet {
         names
     }
 
-    /// Those of [`Self::log_names`] that are damaged or have a tail above 0. Deleted logs have a tail of 0.
+    /// Those of [`Self::log_names`] that are damaged or hold records. A deleted log holds none, wherever it begins.
     pub fn logs_with_data(&self) -> Vec<LogName> {
         let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
         logs.values()
-            .filter(|log| log.has_data)
+            .filter(|log| log.has_records)
             .filter_map(|log| log.name.clone())
             .collect()
     }
@@ -171,6 +171,7 @@ impl RecoveredSet {
             seed: self.unknown_seed(core, core_count),
             accepted: 0,
             has_data: false,
+            has_records: false,
             taken_by: None,
             is_removed: false,
         });

@@ -1,12 +1,13 @@
-//! Keys that were removed after a backup.
+//! Access that was withdrawn after a backup.
 
 use felix_uring::auth::SigningKey;
 
-use super::{on_etcd, warns, Backups};
+use super::{on_etcd, warns, with_streams, Backups};
 use crate::manage::Operator;
+use crate::support::brokers::Brokers;
 
 #[test]
-fn a_restore_names_the_removed_keys_that_it_trusts_again() {
+fn a_restore_trusts_a_removed_key_only_when_told_to() {
     let Some(brokers) = on_etcd() else {
         return;
     };
@@ -26,8 +27,43 @@ fn a_restore_names_the_removed_keys_that_it_trusts_again() {
     let advice = backups.run("restore --dry-run")["warnings"].to_string();
     assert!(!advice.contains("the saved key"), "{advice}");
     operator.change("remove tenant/t1");
-    warns(
-        &backups.run("restore --dry-run"),
-        &["key \"k1\" of tenant/t1", "trusted again"],
-    );
+    backups.is_refused("restore", 2, "would trust the removed key \"k1\" again");
+    assert!(brokers.etcd().keys().unwrap().get("tenant/t1").is_none());
+    warns(&backups.run("restore --restore-access"), &["key \"k1\""]);
+}
+
+/// Leaves a catalog file with its nodes alone.
+fn remove_everything(brokers: &Brokers) {
+    brokers.edit_catalog(|catalog| {
+        catalog.retain(|key, _| !["tenant", "stream", "cache", "assignment"].contains(&key));
+        catalog["generation"] = 9.into();
+    });
+    brokers.wait_reloads(0, 1.0);
+}
+
+#[test]
+fn a_tenant_that_a_later_backup_lacks_comes_back_only_when_asked_for() {
+    let brokers = with_streams(&["s0"]);
+    let backups = Backups::of(&brokers);
+    let first = backups.create("");
+    remove_everything(&brokers);
+    backups.create("");
+    let line = format!("restore @s0 --backup {first}");
+    backups.is_refused(&line, 2, "have been removed after the backup");
+    backups.run(&format!("{line} --restore-access"));
+}
+
+#[test]
+fn records_are_not_restored_to_a_new_tenant_that_lacks_a_saved_revocation() {
+    let (Some(lost), Some(replacement)) = (on_etcd(), on_etcd()) else {
+        return;
+    };
+    let mut backups = Backups::of(&lost);
+    Operator::of(&lost).change("revoke tenant/t1 --sub thief");
+    backups.create("");
+    backups.turn_to(&replacement);
+    let line = "restore @s0 --as @again";
+    backups.is_refused(line, 2, "lacks the revocation of \"thief\"");
+    Operator::of(&replacement).change("revoke tenant/t1 --sub thief");
+    backups.run(line);
 }

@@ -52,7 +52,9 @@ async fn each_name_comes_from_its_newest_backup_and_no_withdrawn_access_returns(
     }
     backups.create("");
 
-    backups.run(&format!("restore @s0 --as @old --backup {first}"));
+    backups.run(&format!(
+        "restore @s0 --as @old --backup {first} --restore-access"
+    ));
     assert!(brokers.etcd().keys().unwrap()["tenant/t1"]["revoked"]["thief"].is_u64());
     operator.change("revoke tenant/t1 --sub thief --undo");
     let report = backups.run("restore");

@@ -119,7 +119,9 @@ async fn a_shard_that_was_trimmed_past_the_time_limit_comes_back_empty() {
     }
     backups.create("");
     warns(
-        &backups.run(&format!("restore @two --as @cut --until {until}")),
+        &backups.run(&format!(
+            "restore @two --as @cut --until {until} --keep-offsets"
+        )),
         &["two/0: these shards come back without"],
     );
     assert!(payloads(&brokers, "cut").await.is_empty());

@@ -3,7 +3,7 @@
 use felix_uring::cluster::{ShardedSpec, CACHE};
 use serde_json::{json, Value};
 
-use super::{commit, next_second, poll, read, state_get, Backups, NEXT_USE};
+use super::{commit, next_second, poll, read, state_get, Backups};
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::{blob, call};
 use crate::support::replica_set::client;
@@ -24,8 +24,8 @@ async fn times_publishers_producers_state_and_versions_are_restored() {
     call(&mut s, CACHE, put_if(json!({"version": 0}))).await;
     backups.run("create");
     backups.is_refused("restore @first", 2, "never overwrites");
-    backups.run("restore @first --as @again");
-    backups.run("restore cache/t1/default/primary --as cache/t1/default/again");
+    backups.run("restore @first --as @again --keep-offsets");
+    backups.run("restore cache/t1/default/primary --as cache/t1/default/again --keep-offsets");
 
     brokers.kill_and_restart(0);
     let (_client, mut s) = client(&brokers, 0).await;
@@ -65,9 +65,9 @@ async fn positions_survive_another_generation_and_go_back_with_a_time_limit() {
         2,
         "every saved record",
     );
-    backups.run("restore @first --as @whole");
-    backups.run(&format!("restore @first --as @cut --until {until}"));
-    for (name, end, value) in [("whole", 2, "late"), ("cut", 1, "early")] {
+    backups.run("restore @first --as @whole --keep-offsets");
+    let shift = backups.restore(&format!("@first --as @cut --until {until}"));
+    for (name, end, value) in [("whole", 2, "late"), ("cut", shift + 1, "early")] {
         assert_eq!(s.must_publish(name, "new").await, end);
         assert_eq!(
             call(&mut s, name, poll()).await["records"][0]["offset"],
@@ -110,7 +110,7 @@ async fn a_trimmed_stream_keeps_its_offsets_and_the_state_of_trimmed_commits() {
     .await;
     let last = s.must_publish("kept", "last").await;
     backups.run("create @kept");
-    backups.run("restore @kept --as @whole");
+    backups.run("restore @kept --as @whole --keep-offsets");
     backups.run(&format!(
         "restore @kept --as @older --backup {}",
         first["id"].as_str().unwrap()
@@ -125,10 +125,10 @@ async fn a_trimmed_stream_keeps_its_offsets_and_the_state_of_trimmed_commits() {
         call(&mut s, "whole", read(last)).await["records"][0]["payload"],
         blob("last")
     );
-    backups.run("restore @kept --as @moved --new-offsets");
+    let shift = backups.restore("@kept --as @moved --new-offsets");
     assert_eq!(
         call(&mut s, "moved", state_get("later")).await["version"],
-        NEXT_USE + 1
+        shift + 1
     );
     for name in ["whole", "older", "moved"] {
         assert_eq!(
@@ -163,7 +163,7 @@ async fn a_backup_adds_only_what_is_new_unless_the_log_was_replaced() {
     assert!(first["written_bytes"].as_u64() < Some(100_000), "{first}");
     s.must_publish(FIRST, "same").await;
     assert!((1..200).contains(&backups.run("create")["read_bytes"].as_u64().unwrap()));
-    backups.run("restore @first --as @large");
+    backups.run("restore @first --as @large --keep-offsets");
     assert_eq!(s.must_publish("large", "next").await, 2);
 
     // Wipe the disk and write other records at the same offsets: the next backup must not reuse the saved ones.
@@ -175,7 +175,7 @@ async fn a_backup_adds_only_what_is_new_unless_the_log_was_replaced() {
         s.must_publish(FIRST, payload).await;
     }
     backups.run("create");
-    backups.run("restore @first --as @again");
+    backups.run("restore @first --as @again --keep-offsets");
     assert!(
         call(&mut s, "again", read(0)).await["records"]
             == call(&mut s, FIRST, read(0)).await["records"]

@@ -90,12 +90,13 @@ async fn killed_commands_leave_nothing_visible_and_go_on_when_repeated() {
         resumed["sent_bytes"].as_u64() < Some(11_600_000),
         "{resumed}"
     );
+    let shift = resumed["names"][0]["offset_shift"].as_u64().unwrap();
     let (reader, _) = client(&brokers, 0).await;
     let mut events = reader
         .subscribe(&brokers.token(), "again", StartAt::Earliest)
         .await;
     for (byte, (offset, payload)) in (0u8..).zip(events.take(24).await) {
-        assert!(offset == u64::from(byte) && payload == vec![byte; 500_000]);
+        assert!(offset == shift + u64::from(byte) && payload == vec![byte; 500_000]);
     }
 }
 

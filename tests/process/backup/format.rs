@@ -29,7 +29,7 @@ async fn it_is_restored() {
     let brokers = Brokers::start(1);
     let backups = stored(&brokers);
     assert_eq!(backups.run("verify")["files"], 5);
-    backups.run("restore @events --as @old");
+    backups.run("restore @events --as @old --keep-offsets");
     backups.run(&format!(
         "restore cache/t1/default/{CACHE} --as cache/t1/default/old"
     ));

@@ -8,7 +8,7 @@ use std::time::UNIX_EPOCH;
 use felix_uring::cluster::CACHE;
 use serde_json::json;
 
-use super::{bounds, commit, flip, on_etcd, poll, read, state_get, warns, Backups, NEXT_USE};
+use super::{bounds, commit, flip, on_etcd, poll, read, state_get, warns, Backups};
 use crate::manage::Operator;
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::{blob, call};
@@ -137,24 +137,26 @@ async fn no_offset_or_version_is_given_out_twice() {
     }
     call(&mut s, CACHE, put_if(json!("absent"))).await;
     backups.create("");
-    for first in [NEXT_USE, 2 * NEXT_USE] {
+    let mut given_out = Vec::new();
+    for _ in 0..2 {
         for name in ["stream/t1/default/s0", "cache/t1/default/primary"] {
             Operator::of(&brokers).change(&format!("remove {name} --now"));
         }
-        backups.run("restore cache/t1/default/primary");
+        let shift = backups.restore("cache/t1/default/primary --keep-offsets");
         let put = call(&mut s, CACHE, put_if(json!({"version": 0}))).await;
         assert_eq!(
             (&put["applied"], &put["version"]),
-            (&json!(true), &json!(first + 1))
+            (&json!(true), &json!(shift + 1))
         );
+        assert!(shift > 0);
 
-        warns(&backups.run("restore @s0 --dry-run"), &["--new-offsets"]);
-        for _ in 0..2 {
-            assert_eq!(
-                backups.run("restore @s0 --new-offsets")["warnings"],
-                json!([])
-            );
-        }
+        warns(
+            &backups.run("restore @s0 --keep-offsets --dry-run"),
+            &["will skip records"],
+        );
+        let first = backups.restore("@s0");
+        assert_eq!(backups.run("restore @s0")["warnings"], json!([]));
+        given_out.push(first + 2);
         assert_eq!(bounds(&brokers, "s0").await, first..first + 2);
         assert_eq!(call(&mut s, "s0", batch.clone()).await["offset"], first + 1);
         assert_eq!(call(&mut s, "s0", state_get("k")).await["version"], first);
@@ -164,7 +166,7 @@ async fn no_offset_or_version_is_given_out_twice() {
         );
     }
     assert_eq!(
-        call(&mut s, "s0", read(NEXT_USE + 2)).await["reason"],
+        call(&mut s, "s0", read(given_out[0])).await["reason"],
         "too_old"
     );
 }

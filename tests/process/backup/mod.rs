@@ -8,6 +8,7 @@ mod faults;
 mod format;
 mod harmless;
 mod model;
+mod offsets;
 mod pace;
 mod queues;
 mod races;
@@ -29,8 +30,6 @@ use crate::support::command::{felix, run};
 use crate::support::replica_set::client;
 use crate::support::PATIENCE;
 
-/// The first offset of the second use of a name.
-const NEXT_USE: u64 = 100_000_000_000_000;
 const RECEIVED: &str = "felix_peer_received_bytes_total";
 
 /// A backup directory, and the environment variables with which the command connects to a cluster.
@@ -110,6 +109,13 @@ impl Backups {
         let ran = run(&mut self.command(line), PATIENCE);
         assert_eq!(ran.code(), 0, "{line}: {}", ran.text());
         ran.stdout.parse().unwrap()
+    }
+
+    /// Restores one name, and returns what was added to its offsets.
+    #[track_caller]
+    fn restore(&self, arguments: &str) -> u64 {
+        let report = self.run(&format!("restore {arguments}"));
+        report["names"][0]["offset_shift"].as_u64().unwrap()
     }
 
     #[track_caller]

@@ -245,11 +245,11 @@ impl Model {
             self.restores += 1;
             let (copy, flag) = (
                 format!("{name}-{}", self.restores),
-                ["", " --new-offsets"][draw / 7 % 2],
+                [" --keep-offsets", ""][draw / 7 % 2],
             );
             let line = format!("restore {name} --as {copy} --backup {id} --retention-age 0s{flag}");
             kill_after.inspect(|it| self.kill_after(&line, *it));
-            self.backups.run(&line);
+            let report = self.backups.run(&line);
             if is_cache(name) {
                 let (_client, mut s) = client(&self.brokers, 0).await;
                 for key in 0..KEYS {
@@ -264,8 +264,7 @@ impl Model {
                 }
                 continue;
             }
-            let to_next_use = super::NEXT_USE - content.first_offset % super::NEXT_USE;
-            let shift = if flag.is_empty() { 0 } else { to_next_use };
+            let shift = report["names"][0]["offset_shift"].as_u64().unwrap();
             let start = bounds(&self.brokers, short(&copy)).await.start - shift;
             assert!(
                 (content.first_offset..=content.trimmed_below).contains(&start),

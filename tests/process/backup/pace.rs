@@ -29,7 +29,7 @@ async fn retention_waits_for_a_backup_that_is_slower_than_the_publishers() {
         s.must_publish("busy", vec![0; 1 << 20]).await;
     }
     assert!(create.wait().unwrap().success());
-    backups.run("restore @busy --as @saved --retention-bytes 0");
+    backups.run("restore @busy --as @saved --retention-bytes 0 --keep-offsets");
     assert_eq!(bounds(&brokers, "saved").await.start, 0);
     within(PATIENCE, "a trim", async {
         while bounds(&brokers, "busy").await.start == 0 {}

@@ -15,7 +15,7 @@ use crate::support::eventually;
 use crate::support::replica_set::{assign, client};
 
 /// Makes whoever opens the file wait until the result is dropped.
-fn lease(path: &Path) -> File {
+pub(super) fn lease(path: &Path) -> File {
     const F_SETSIG: i32 = 10;
     let file = File::open(path).unwrap();
     // SAFETY: the calls take no pointers. SIGURG, which is ignored, replaces the SIGIO that would end this process.
@@ -24,6 +24,12 @@ fn lease(path: &Path) -> File {
             && libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_WRLCK) == 0
     });
     file
+}
+
+pub(super) fn wait_until_wanted(leased: &File) {
+    // SAFETY: the call takes no pointers.
+    let lease = || unsafe { libc::fcntl(leased.as_raw_fd(), libc::F_GETLEASE) };
+    eventually("a reader of the file", || lease() != libc::F_WRLCK);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -45,11 +51,7 @@ async fn a_disk_that_is_replaced_during_a_restore_gets_the_finished_shards_again
     target.wait_metric(0, RECEIVED, 1e5);
     let is_next = |it: &std::path::PathBuf| it.to_str().unwrap().contains("/1-2-");
     let held = lease(&backups.files("blocks").into_iter().find(is_next).unwrap());
-    // SAFETY: the call takes no pointers.
-    eventually(
-        "the next file",
-        || unsafe { libc::fcntl(held.as_raw_fd(), libc::F_GETLEASE) } != libc::F_WRLCK,
-    );
+    wait_until_wanted(&held);
     target.kill(0);
     fs::remove_dir_all(target.cluster.node(0).data_dir()).unwrap();
     target.start_node(0);

@@ -376,7 +376,7 @@ async fn a_name_that_is_declared_again_starts_empty_once_its_data_is_deleted() {
         "{checked:?}"
     );
     brokers.start_node(0);
-    assert_eq!(publish(&brokers, 0, "events").await, 0);
+    assert_eq!(publish(&brokers, 0, "events").await, 10_000_000_000_000);
 }
 
 #[test]

@@ -35,6 +35,8 @@ struct Archive {
     has_trimmed_stream: bool,
     /// The group `jobs` has a dead letter, and `readers` had open claims at the stop.
     has_unfinished_jobs: bool,
+    /// Only `keep_for` holds the jobs 30 to 99 of the stream `queue`.
+    has_work_queue: bool,
 }
 
 const FIRST_ON_ETCD: Archive = Archive {
@@ -43,6 +45,7 @@ const FIRST_ON_ETCD: Archive = Archive {
     sharded_keys: 0,
     has_trimmed_stream: false,
     has_unfinished_jobs: false,
+    has_work_queue: false,
 };
 const REGROUPED: Archive = Archive {
     file: "data-a9c7654-etcd-backup.tar.xz",
@@ -50,6 +53,7 @@ const REGROUPED: Archive = Archive {
     sharded_keys: 6000,
     has_trimmed_stream: false,
     has_unfinished_jobs: false,
+    has_work_queue: false,
 };
 const TRIMMED: Archive = Archive {
     file: "data-3aa4971-etcd-backup-trim.tar.xz",
@@ -57,6 +61,7 @@ const TRIMMED: Archive = Archive {
     sharded_keys: 6000,
     has_trimmed_stream: true,
     has_unfinished_jobs: false,
+    has_work_queue: false,
 };
 const REUSED: Archive = Archive {
     file: "data-28804aa-etcd-backup-trim-reused.tar.xz",
@@ -64,6 +69,7 @@ const REUSED: Archive = Archive {
     sharded_keys: 6000,
     has_trimmed_stream: true,
     has_unfinished_jobs: false,
+    has_work_queue: false,
 };
 const CLAIMED: Archive = Archive {
     file: "data-de3f8ee-etcd-backup-trim-reused-claims.tar.xz",
@@ -71,10 +77,17 @@ const CLAIMED: Archive = Archive {
     sharded_keys: 6000,
     has_trimmed_stream: true,
     has_unfinished_jobs: true,
+    has_work_queue: false,
 };
 const WITH_SPARES: Archive = Archive {
     file: "data-4429caa-etcd-backup-trim-reused-claims.tar.xz",
     cluster_id: "b55b144c474e2c93",
+    ..CLAIMED
+};
+const WITH_QUEUE: Archive = Archive {
+    file: "data-04a7ac1-etcd-backup-trim-reused-claims-queue.tar.xz",
+    cluster_id: "ec6ecf13af30ae45",
+    has_work_queue: true,
     ..CLAIMED
 };
 
@@ -236,6 +249,16 @@ impl Clients {
         assert_eq!(answer["offsets"], json!([0]), "{answer}");
     }
 
+    async fn check_work_queue(&mut self) {
+        let describe = json!({"type": "group_describe", "shard": 0, "group": "billing"});
+        assert_eq!(self.request("queue", describe).await["committed"], 30);
+        let read = json!({"type": "stream_read", "shard": 0, "from": 30});
+        let answer = self.request("queue", read).await;
+        let records = answer["records"].as_array().expect("records").iter();
+        let jobs = Vec::from_iter(records.map(|record| bytes_of(&record["payload"])));
+        assert_eq!(jobs, Vec::from_iter((30..100).map(|job| job.to_string())));
+    }
+
     /// Waits until the stored claims have lapsed. They were second deliveries, which count only if they were restored.
     async fn check_claims(&mut self) {
         let describe = json!({"type": "group_describe", "shard": 0, "group": "readers"});
@@ -274,6 +297,9 @@ impl Clients {
         }
         if archive.has_unfinished_jobs {
             self.check_dead_letter().await;
+        }
+        if archive.has_work_queue {
+            self.check_work_queue().await;
         }
     }
 }
@@ -421,6 +447,13 @@ async fn a_released_cluster_with_spare_files_opens_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_cluster_with_a_work_queue_opens_whole() {
+    if has_etcd() {
+        check_cluster_on_etcd(&WITH_QUEUE, 2).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_backup_is_restored_whole() {
     check_restore(&REGROUPED).await;
 }
@@ -445,6 +478,11 @@ async fn a_backup_of_release_0_6_is_restored_whole() {
     check_restore(&WITH_SPARES).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_backup_with_a_work_queue_is_restored_whole() {
+    check_restore(&WITH_QUEUE).await;
+}
+
 async fn check_restore(archive: &Archive) {
     let Some(brokers) = crate::etcd::harness::start(3, |_| {}) else {
         return;
@@ -455,7 +493,12 @@ async fn check_restore(archive: &Archive) {
     }
     let dir = scratch();
     untar(archive.file, dir.path(), &["backup"]);
-    for line in ["verify", "restore --yes --wait", "create", "verify"] {
+    for line in [
+        "verify",
+        "restore --keep-offsets --yes --wait",
+        "create",
+        "verify",
+    ] {
         backup(&brokers, &dir.path().join("backup"), line);
     }
     let mut clients = Clients::connect(&brokers).await;

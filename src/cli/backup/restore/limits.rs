@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use felix_uring_protocol::backup::{DataFile, Footprint, FootprintMeter, ShardRoom};
+use felix_uring_protocol::backup::{restore_name, DataFile, Footprint, FootprintMeter, ShardRoom};
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::queue::queue_of_spec;
 use felix_uring_protocol::ids::{Generation, ShardKind};
 use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
+use super::access::removed_tenant;
 use super::catalog_file::NextFile;
 use super::plan::{Failures, Item, Plan};
 use super::transfer::Placed;
@@ -34,6 +35,9 @@ struct Part<'a> {
     base: u64,
     files: &'a [DataFile],
 }
+
+/// What the future replicas of each name have told, each with its shard's number.
+type Logs = BTreeMap<Name, Vec<(u32, ShardRoom)>>;
 
 /// For each limit, by its description: the bytes that the restore needs, and those that are left.
 #[derive(Default)]
@@ -286,8 +290,12 @@ impl Restore<'_> {
             },
         };
         let placed = Vec::from_iter(plan.items.iter().map(|it| (it, place(it))));
-        let (mut demands, failures) = self.ask_replicas(&placed, &mut plan.findings)?;
+        let mut failures = Failures::new();
+        let (mut demands, logs) = self.ask_replicas(&placed, &mut plan.findings, &mut failures)?;
         plan.leave_out(failures);
+        if let Some(next) = &next {
+            self.judge_earlier_logs(plan, next, &logs)?;
+        }
         self.add_quotas(plan, &mut demands);
         if self.args.ignore_limits {
             demands
@@ -303,10 +311,38 @@ impl Restore<'_> {
         Ok(next)
     }
 
-    fn rooms(&self, worker: &mut Worker, upload: &Upload) -> Attempt<Vec<Option<ShardRoom>>> {
-        if self.survey.view.cluster.is_none() {
-            upload.check(worker)?;
+    /// A catalog file remembers nothing of removed names, so only the brokers' logs show that a name was used before.
+    fn judge_earlier_logs(&self, plan: &mut Plan, next: &NextFile, logs: &Logs) -> Result<()> {
+        for item in &mut plan.items {
+            let logs = logs.get(&item.target).map_or(&[][..], Vec::as_slice);
+            self.fit_offsets(item, logs)?;
+            let own = Some(restore_name(item.id));
+            let was_used = logs
+                .iter()
+                .any(|(_, log)| log.offsets.end > 0 && log.restore != own);
+            if was_used && plan.tenants.contains_key(&item.target.tenant) {
+                plan.revivals.insert(removed_tenant(&item.target.tenant));
+            }
         }
+        let placed = Vec::from_iter(
+            plan.items
+                .iter()
+                .map(|item| (item, next.reservation(&item.target))),
+        );
+        let mut failures = Failures::new();
+        self.each(
+            "shards checked",
+            &self.uploads(&placed),
+            &mut failures,
+            |upload| &upload.target,
+            |_| true,
+            |worker, upload| upload.check(worker),
+        )?;
+        plan.leave_out(failures);
+        Ok(())
+    }
+
+    fn rooms(&self, worker: &mut Worker, upload: &Upload) -> Attempt<Vec<Option<ShardRoom>>> {
         let (mut rooms, view) = (Vec::new(), self.cluster.view());
         for node in upload.replicas {
             // A broker that has just died gets no replica once its registration has expired.
@@ -322,14 +358,16 @@ impl Restore<'_> {
         &self,
         placed: &[Placed],
         findings: &mut Findings,
-    ) -> Result<(Demands, Failures)> {
-        let (uploads, mut demands, mut failures) =
-            (self.uploads(placed), Demands::default(), Failures::new());
+        failures: &mut Failures,
+    ) -> Result<(Demands, Logs)> {
+        let uploads = self.uploads(placed);
+        let mut demands = Demands::default();
+        let mut logs = Logs::new();
         let items = BTreeMap::from_iter(placed.iter().map(|(it, _)| (&it.target, it)));
         for (upload, rooms) in self.each(
-            "shards checked",
+            "shards measured",
             &uploads,
-            &mut failures,
+            failures,
             |it| &it.target,
             |_| true,
             |worker, it| self.rooms(worker, it),
@@ -354,9 +392,11 @@ impl Restore<'_> {
                         room.key_bytes,
                     );
                 }
+                let of_name = logs.entry(Name::of(&upload.target)).or_default();
+                of_name.push((upload.target.shard, room));
             }
         }
-        Ok((demands, failures))
+        Ok((demands, logs))
     }
 
     /// A tenant without streams and caches has no writes that a full quota could stop, so it only gets a warning.

@@ -1,9 +1,11 @@
 //! `backup restore`: chooses what to restore, judges it against the cluster's limits, writes the logs to brokers, and
 //! only then adds the names to the catalog. A name that fails does not stop the others.
 
+mod access;
 mod catalog_file;
 mod choice;
 mod limits;
+mod offsets;
 mod plan;
 mod transfer;
 mod upload;
@@ -16,7 +18,7 @@ use std::time::Instant;
 use clap::Args;
 use felix_uring_protocol::catalog::etcd::key::{Key, Name};
 use felix_uring_protocol::catalog::policy::{format_time, parse_time};
-use felix_uring_protocol::catalog::{is_plain, MAX_REPLICAS};
+use felix_uring_protocol::catalog::{is_plain, Consistency, MAX_REPLICAS};
 use felix_uring_protocol::units::parse_size;
 use serde_json::json;
 
@@ -26,7 +28,7 @@ use super::history::History;
 use super::lock::Mode;
 use super::survey::Survey;
 use super::{seconds, CommandError, Common, Consent, Result, Selection, Transfer};
-use crate::manage::listing;
+use crate::manage::{listing, one_of};
 use crate::remote::cluster::{Cluster, Source};
 use crate::remote::workers::Pool;
 use choice::Choice;
@@ -47,9 +49,15 @@ pub(super) struct RestoreArgs {
     /// End streams before this second, such as 2026-01-31T12:00:00Z
     #[arg(long, value_name = "TIME", value_parser = whole_second)]
     until: Option<u64>,
-    /// Move streams above every offset that their names have had, so that no offset is given out twice
+    /// Leave the records of streams at their saved offsets; readers that had gone past the backup then skip new records
     #[arg(long)]
+    keep_offsets: bool,
+    /// The default: move the records above every offset that their names have had
+    #[arg(long, hide = true, conflicts_with = "keep_offsets")]
     new_offsets: bool,
+    /// Go on although keys, issuers or tokens that were withdrawn become valid again
+    #[arg(long)]
+    restore_access: bool,
     /// Leave out the names that the cluster has
     #[arg(long)]
     skip_existing: bool,
@@ -59,6 +67,9 @@ pub(super) struct RestoreArgs {
     /// Replicas of each shard [default: as saved]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=MAX_REPLICAS as i64))]
     replicas: Option<u16>,
+    /// When a write is acknowledged [default: as saved, or quorum if --replicas raises a name to 3 or more]
+    #[arg(long, value_parser = one_of([("leader", Consistency::Leader), ("quorum", Consistency::Quorum)]))]
+    consistency: Option<Consistency>,
     /// How long the restored streams keep records; 0s is forever [default: as saved]
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     retention_age: Option<u64>,
@@ -132,6 +143,7 @@ pub(super) fn run(args: &RestoreArgs, out: &mut dyn Write) -> Result<()> {
     restore.read_files(&mut plan)?;
     restore.judge_losses(&mut plan)?;
     let next_file = restore.judge_room(&mut plan)?;
+    restore.judge_access(&mut plan)?;
     plan.findings.print_warnings();
     if plan.items.is_empty() {
         refuse_faults(&plan.findings.faults, UNCHANGED)?;

@@ -1,15 +1,14 @@
 //! Works out the tenants, streams and caches that a restore declares, and names whatever comes back weaker.
 
 use std::collections::btree_map::{BTreeMap, Entry};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use felix_uring_protocol::backup::{
-    digest, restore_name, start_of_next_use, start_of_use, totals, Footprint, SavedShard,
-};
+use felix_uring_protocol::backup::{restore_name, start_of_use, totals, Footprint, SavedShard};
 use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::catalog::etcd::removal::OFFSET_STEP;
 use felix_uring_protocol::catalog::etcd::values::{Spec, TenantKeys};
 use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
-use felix_uring_protocol::catalog::policy::format_time;
 use felix_uring_protocol::catalog::queue::{queue_of_spec, set_queue};
 use felix_uring_protocol::ids::{ShardKind, TenantId};
 use serde_json::{json, Value};
@@ -18,13 +17,12 @@ use super::choice::Choice;
 use super::{Restore, UNCHANGED};
 use crate::backup::directory::Stock;
 use crate::backup::findings::{about, refuse_faults, Findings};
-use crate::backup::history::{highest_removed_offset, Summary};
+use crate::backup::history::Summary;
 use crate::backup::{size, CommandError, Exit, Result};
-use crate::manage::access::{has_removed, revived};
 use crate::manage::restore::{Declaration, State};
 
 /// Where a saved shard has the log of its records, before those of its counters or groups.
-const MAIN_LOG: usize = 0;
+pub(super) const MAIN_LOG: usize = 0;
 
 /// Why names cannot be restored.
 pub(super) type Failures = BTreeMap<Name, CommandError>;
@@ -39,7 +37,7 @@ pub(super) struct Item<'a> {
     /// Of each shard, once its files have been read.
     pub footprints: Vec<Footprint>,
     /// The records move to the offsets from `spec.first_offset` on.
-    is_renumbered: bool,
+    pub is_renumbered: bool,
     /// Equal for restores that write the same records, so that one can continue the other.
     pub id: u64,
 }
@@ -51,6 +49,8 @@ pub(super) struct Plan<'a> {
     pub items: Vec<Item<'a>>,
     /// What an earlier run has finished.
     pub restored: Vec<Item<'a>>,
+    /// The withdrawn keys, issuers and tokens that the restore would make valid again.
+    pub revivals: BTreeSet<String>,
     pub findings: Findings,
 }
 
@@ -65,8 +65,11 @@ impl Item<'_> {
 
     /// The first offset of the saved use of the name, in a shard whose saved log begins at `base`.
     pub(super) fn saved_start(&self, base: u64) -> u64 {
-        let declared = self.backup.catalog.specs[&self.source].first_offset;
-        start_of_use(base).max(declared.min(base))
+        match self.backup.catalog.specs[&self.source].first_offset {
+            // A catalog file does not record where a use began.
+            0 => base - base % OFFSET_STEP,
+            declared => start_of_use(base).max(declared.min(base)),
+        }
     }
 
     /// What is added to the offsets of one of the shards.
@@ -222,7 +225,7 @@ impl<'a> Restore<'a> {
         Ok(plan)
     }
 
-    /// Gives a saved stream or cache the replicas and retention of the command line.
+    /// Gives a saved stream or cache the replicas, consistency and retention of the command line.
     fn apply_flags(&self, source: &Name, spec: &mut Spec) -> Result<()> {
         let args = self.args;
         let brokers = u16::try_from(self.survey.view.nodes.len()).unwrap_or(u16::MAX);
@@ -232,6 +235,10 @@ impl<'a> Restore<'a> {
             )));
         }
         let replicas = args.replicas.unwrap_or(spec.wanted_replicas());
+        let resized = spec
+            .consistency
+            .after_resize(spec.wanted_replicas(), replicas);
+        spec.consistency = args.consistency.unwrap_or(resized);
         // The other later fields describe the saved cluster, not the stream.
         let queue = queue_of_spec(spec);
         spec.unknown.clear();
@@ -249,21 +256,6 @@ impl<'a> Restore<'a> {
         Ok(())
     }
 
-    /// The first offset for records that end at `saved_end`, above all that `target` has used. An interrupted restore
-    /// keeps its choice.
-    fn unused_offset(&self, target: &Name, saved_end: u64) -> Result<u64> {
-        let declared = self.survey.view.specs.get(target);
-        if let Some(earlier_run) = declared.filter(|spec| spec.first_offset > saved_end) {
-            return Ok(earlier_run.first_offset);
-        }
-        let highest = saved_end.max(self.highest_offset(target).unwrap_or(0));
-        start_of_next_use(highest).ok_or_else(|| {
-            CommandError::usage(format!(
-                "{target} has no offsets left; choose another name with --as"
-            ))
-        })
-    }
-
     fn item(
         &self,
         backup: &'a Summary,
@@ -272,37 +264,22 @@ impl<'a> Restore<'a> {
         shards: Vec<SavedShard>,
     ) -> Result<Item<'a>> {
         let mut spec = backup.catalog.specs[source].clone();
-        let new = Arc::make_mut(&mut spec.value);
-        self.apply_flags(source, new)?;
-        let ends = shards.iter().map(|shard| shard[MAIN_LOG].end);
-        let end = ends.max().unwrap_or(0);
+        self.apply_flags(source, Arc::make_mut(&mut spec.value))?;
         // A cache's keys keep their versions wherever its log begins, so nothing speaks against moving it.
         let is_used_cache =
             source.kind == ShardKind::Cache && self.highest_offset(target).is_some();
-        let is_renumbered = self.args.new_offsets || is_used_cache;
-        let mut identity = vec![json!(shards), json!(self.args.until)];
-        new.first_offset = new.first_offset.max(start_of_use(end));
-        if is_renumbered {
-            new.first_offset = self.unused_offset(target, end)?;
-            identity.push(new.first_offset.into());
-        }
-        Ok(Item {
+        let mut item = Item {
             backup,
             source: source.clone(),
             target: target.clone(),
             spec,
             footprints: vec![Footprint::default(); shards.len()],
             shards,
-            is_renumbered,
-            id: digest(&[json!(identity).to_string().as_bytes()]),
-        })
-    }
-
-    /// `None` if neither the cluster nor the directory knows of a use of the name.
-    fn highest_offset(&self, name: &Name) -> Option<u64> {
-        self.history
-            .highest_offset(name)
-            .max(highest_removed_offset(&self.survey.view, name))
+            is_renumbered: !self.args.keep_offsets || is_used_cache,
+            id: 0,
+        };
+        self.choose_offsets(&mut item)?;
+        Ok(item)
     }
 
     fn state_of(&self, item: &Item) -> Result<State> {
@@ -321,6 +298,7 @@ impl<'a> Restore<'a> {
         };
         let differs = |old: &Spec| {
             (args.replicas.is_some() && old.replicas != item.spec.replicas)
+                || (args.consistency.is_some() && old.consistency != item.spec.consistency)
                 || (args.retention_age.is_some()
                     && old.retention_age_s != item.spec.retention_age_s)
                 || (args.retention_bytes.is_some()
@@ -328,9 +306,9 @@ impl<'a> Restore<'a> {
         };
         if state == State::Restored && differs(&view.specs[name]) {
             return Err(CommandError::usage(format!(
-                "{name} was restored by an earlier run, with other replicas or retention; change \
-                 those with `felix-uring cluster set`, or get trimmed records back under another \
-                 name with --as"
+                "{name} was restored by an earlier run, with other replicas or retention, or another \
+                 consistency; change those with `felix-uring cluster set`, or get trimmed records \
+                 back under another name with --as"
             )));
         }
         Ok(state)
@@ -342,8 +320,8 @@ impl<'a> Restore<'a> {
         let saved = &item.backup.catalog.specs[&item.source];
         if !item.is_renumbered && self.highest_offset(name).is_some() {
             findings.warn(
-                "offsets after the backup will be given out again, so readers that resume from \
-                 one will skip records unnoticed; --new-offsets prevents that",
+                "--keep-offsets gives out the offsets after the backup again, so readers that \
+                 resume from one will skip records unnoticed",
                 name,
             );
         }
@@ -375,99 +353,4 @@ impl<'a> Restore<'a> {
             );
         }
     }
-
-    /// Older records must not bring back access that was withdrawn since, so a tenant is taken from the newest backup
-    /// of its cluster, with the revocations of any cluster that followed.
-    fn last_saved_tenant(&self, id: &TenantId, backup: &Summary) -> Option<Versioned<TenantKeys>> {
-        let mut tenant = backup.catalog.tenants.get(id)?.clone();
-        for later in Vec::from_iter(self.history.after(backup)).into_iter().rev() {
-            match later.catalog.tenants.get(id) {
-                Some(newer) if later.origin() == backup.origin() => tenant = newer.clone(),
-                Some(other) => {
-                    let merged = Arc::make_mut(&mut tenant.value);
-                    merged.suspended |= other.suspended;
-                    for (subject, time) in &other.revoked {
-                        let known = merged.revoked.entry(subject.clone()).or_default();
-                        *known = *time.max(known);
-                    }
-                }
-                None => {}
-            }
-        }
-        Some(tenant)
-    }
-
-    fn plan_tenant(&self, id: &TenantId, backup: &Summary, plan: &mut Plan) -> Result<()> {
-        match (
-            self.last_saved_tenant(id, backup),
-            self.survey.view.tenants.get(id),
-        ) {
-            (None, None) => {
-                return Err(CommandError::usage(format!(
-                    "there is no tenant {id}; create it first"
-                )))
-            }
-            (None, Some(_)) => {}
-            (Some(saved), None) => {
-                let has_dropped_it = |later: &Summary| {
-                    later.origin() == backup.origin()
-                        && later.is_of_everything()
-                        && !later.catalog.tenants.contains_key(id)
-                };
-                if self.history.after(backup).any(has_dropped_it) {
-                    plan.findings.warn(
-                        "these tenants were removed after the backup, and their tokens become \
-                         valid again",
-                        id,
-                    );
-                }
-                let later = self.history.after(backup).map(|later| &later.catalog);
-                for view in later.chain([&*self.survey.view]) {
-                    for title in revived(view, id, &saved) {
-                        plan.findings.warn(
-                            "these were removed after the backup, and are trusted again",
-                            format!("{title} of tenant/{id}"),
-                        );
-                    }
-                }
-                plan.tenants.insert(id.clone(), saved);
-            }
-            (Some(saved), Some(live)) => {
-                for lack in lacks(id, live, &saved) {
-                    let warning =
-                        "tenants that exist stay as they are; repeat what is still meant \
-                        with `felix-uring cluster revoke` or `set`, or in the catalog file";
-                    plan.findings
-                        .warn(warning, format!("tenant/{id} lacks {lack}"));
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-/// What the saved tenant had, and the live one has not.
-fn lacks(id: &TenantId, live: &TenantKeys, saved: &TenantKeys) -> Vec<String> {
-    let mut lacks = Vec::new();
-    for (subject, time) in &saved.revoked {
-        if live.revoked.get(subject) < Some(time) {
-            let time = format_time(*time);
-            lacks.push(format!("the revocation of {subject:?} before {time}"));
-        }
-    }
-    for key in saved.keys.iter().filter(|key| !live.keys.contains(key)) {
-        if !has_removed(id, live, key) {
-            lacks.push(format!("the saved key {:?}", key.kid));
-        }
-    }
-    for key in live.keys.iter().filter(|key| has_removed(id, saved, key)) {
-        lacks.push(format!("the removal of the key {:?}", key.kid));
-    }
-    if saved.suspended && !live.suspended {
-        lacks.push("its suspension".into());
-    }
-    if !saved.quotas.is_unlimited() && saved.quotas != live.quotas {
-        lacks.push(format!("the quotas {}", json!(saved.quotas)));
-    }
-    lacks
 }

@@ -118,6 +118,7 @@ impl Restore<'_> {
         for (id, tenant) in &plan.tenants {
             locked(etcd).add_tenant(id, tenant)?;
         }
+        locked(etcd).add_removed(&self.names_left_behind(plan))?;
         let (mut failures, mut bytes, mut shards) = (BTreeMap::new(), 0, 0);
         let ends_batch = |item: &Item| {
             (bytes, shards) = (bytes + item.total().disk_bytes, shards + item.spec.shards);

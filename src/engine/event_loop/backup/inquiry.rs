@@ -7,6 +7,7 @@ use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::limits::CACHE_INDEX_BYTES_PER_CORE;
 use felix_uring_protocol::machines::replication::types::logs_of;
 
+use super::restore::sole_writer;
 use crate::event_loop::context::{log_name, Context};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::log_kind;
@@ -62,5 +63,11 @@ pub(super) fn room(cx: &Context<impl Host>, shard: &ShardId, disk_bytes: u64) ->
         .filter_map(|it| cx.storage.open_log(&it).ok())
         .map(|it| cx.storage.stored_bytes(it))
         .sum();
+    let main = log_name(shard, log_kind(logs_of(shard.kind)[0]));
+    if let Some(Ok(log)) = cx.storage.holds(&main).then(|| cx.storage.open_log(&main)) {
+        let state = cx.storage.state(log);
+        room.offsets = state.base..state.tail;
+        room.restore = sole_writer(&state).map(|entry| entry.leader.to_string());
+    }
     room
 }

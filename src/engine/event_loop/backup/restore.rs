@@ -13,7 +13,7 @@ use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::machines::stream::Labels;
 use felix_uring_protocol::wire::internal::{BackupAnswer, BackupOp, BackupRequest, ReplicaLog};
-use storage_uring::{Completion, ControlEvent, LogRef};
+use storage_uring::{Completion, ControlEvent, HistoryEntry, LogRef, LogView};
 
 use super::{answer, refuse, Outcome};
 use crate::event_loop::context::{log_name, Context, Failure, Response, Ticket, Writer};
@@ -23,6 +23,13 @@ use crate::event_loop::replication::{log_kind, refusal};
 const HAS_RECORDS: &str =
     "it still holds records of this name, from an earlier use or from another restore; \
     restore under another name with --as, or stop the broker and run `felix-uring log delete`";
+
+/// The last entry of the log's generation history, unless records of a later generation follow. The leader of a shard
+/// without followers adds no entry, so the entry of a restore alone does not show that no client has written since.
+pub(super) fn sole_writer(state: &LogView) -> Option<&HistoryEntry> {
+    let last = state.history.last();
+    last.filter(|entry| state.generation <= entry.generation)
+}
 
 pub(super) fn handle_request(
     cx: &mut Context<impl Host>,
@@ -47,7 +54,7 @@ pub(super) fn handle_request(
     }
     let log = cx.open_log(shard, kind)?;
     let state = cx.storage.state(log);
-    let begun = state.history.last().filter(|it| *it.leader == restore);
+    let begun = sole_writer(&state).filter(|it| *it.leader == restore);
     let has_records = state.tail > state.base || cx.storage.damage(log).is_some();
     if begun.is_none() && has_records {
         // With etcd the broker is about to delete the records of an earlier use by itself.
@@ -58,7 +65,7 @@ pub(super) fn handle_request(
         };
         return refuse(code, HAS_RECORDS);
     }
-    if state.accepted > generation.0 {
+    if state.accepted.max(state.generation) > generation.0 {
         let detail = "it has served this name at a higher generation; raise the catalog's top-level generation";
         return refuse(PeerCode::FencedEpoch, detail);
     }

@@ -80,8 +80,19 @@ impl Progress {
         progress
     }
 
+    #[cfg(test)]
     pub(crate) fn encode(&self, position: u64, generation: Generation) -> Bytes {
         self.encode_with_claims(position, generation, &Claims::default(), 0)
+    }
+
+    /// The value that a restore stores in place of `saved`. The count of lost records stays, and the claims end.
+    pub(crate) fn encode_in_place_of(
+        &self,
+        saved: &[u8],
+        position: u64,
+        generation: Generation,
+    ) -> Bytes {
+        self.encode_with_claims(position, generation, &Claims::default(), stored_lost(saved))
     }
 
     fn encode_with_claims(

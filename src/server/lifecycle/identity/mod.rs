@@ -140,7 +140,7 @@ pub fn inspect(dir: &Path, catalog: &Catalog) -> Result<(Option<Identity>, Store
     let reader =
         Reader::open(dir, 1).map_err(|error| start_error("cannot read the logs", &error))?;
     let logs = reader.logs().into_iter();
-    let logs = logs.filter(|log| log.tail > 0 || log.damage.is_some());
+    let logs = logs.filter(|log| log.tail > log.base || log.damage.is_some());
     let logs = logs.filter_map(|log| Some((log.name?, log.accepted)));
     Ok((identity, stored_shards(logs)))
 }
