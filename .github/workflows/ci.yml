@@ -37,7 +37,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
         with:
-          # The step "released" reads earlier commits.
+          # The step "upgrade" builds the last release.
           fetch-depth: 0
           persist-credentials: false
       - name: Prepare the container
