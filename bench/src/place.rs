@@ -3,6 +3,7 @@
 //! Invariants: only a directory that allows direct I/O is used for logs; a run's directory is removed at the end unless
 //! `keep` was called, and a killed run's directory is removed by the next run.
 
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -80,7 +81,12 @@ impl WorkDir {
             std::process::id(),
             random_u64() as u32
         ));
-        std::fs::create_dir_all(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        // It will hold keys and records.
+        let made = std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&path);
+        made.map_err(|error| format!("{}: {error}", path.display()))?;
         Ok(Self { path, keep: false })
     }
 

@@ -130,6 +130,7 @@ pub(super) fn run(args: &ClusterArgs, out: &mut dyn Write) -> Result<Exit, Comma
     let env = write_env(&cluster, &token)
         .map_err(|error| CommandError::failed(format!("{}/env: {error}", args.dir.display())))?;
     report["env"] = env.into();
+    super::private::restrict_output_file();
     if args.json {
         writeln!(out, "{report}").map_err(output_error)?;
     } else {

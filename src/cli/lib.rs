@@ -24,6 +24,7 @@ mod logging;
 mod manage;
 mod old_modules;
 mod owner;
+mod private;
 mod remote;
 mod serve;
 mod status;
@@ -147,6 +148,9 @@ fn dispatch(cli: &Cli) -> Result<Exit, CommandError> {
     // A broker reads its file first.
     if !matches!(cli.command, Command::Serve(_)) {
         cli.log.install()?;
+    }
+    if matches!(cli.command, Command::Serve(_) | Command::Log(_)) {
+        private::restrict_new_files();
     }
     let mut out = std::io::BufWriter::new(std::io::stdout().lock());
     let exit = match &cli.command {

@@ -109,6 +109,7 @@ fn print_new(args: &MintArgs, out: &mut dyn Write) -> Result<Exit, CommandError>
     } else {
         token
     };
+    super::private::restrict_output_file();
     writeln!(out, "{line}").map_err(output_error)?;
     Ok(Exit::Done)
 }

@@ -28,6 +28,7 @@ from runbooks import (
     Publisher,
     connect,
     install_host,
+    make_pki,
     run_isolated,
 )
 
@@ -65,7 +66,7 @@ class Site:
         for number in self.numbers:
             install_host(number, None)
             path = Path(f"host-{number}/etc/felix-uring/broker.toml")
-            source = "etcd://10.0.0.1:2379/prod" if self.on_etcd else "/etc/felix-uring/catalog.toml"
+            source = "etcds://10.0.0.1:2379/prod" if self.on_etcd else "/etc/felix-uring/catalog.toml"
             text = re.sub(r"(?m)^catalog =.*", f'catalog = "{source}"', path.read_text())
             path.write_text(re.sub(r"(?m)^cores =.*", f"cores = {cores}\noversubscribe = true", text))
         if self.on_etcd:
@@ -213,10 +214,8 @@ def free_space(site, copy, free):
 
 
 def drill(catalog):
-    shell("ip link set lo up; ip link add switch up type bridge; ip address add 10.0.0.100/24 dev switch")
-    shell("""felix-uring certs --dir pki --node=broker-{1..4} --name felix.example --signing-key k1
-        felix-uring token --tenant t1 --key-file pki/k1.pem >token
-        mkdir clients bucket; cp pki/ca.pem clients""")
+    make_pki()
+    shell("felix-uring certs --dir pki --node broker-4 --name felix.example --name 10.0.0.4; mkdir bucket")
     site = Site(catalog, hosts=3, cores=1, has_names=True)
     written = back_up(site)
     site.destroy()

@@ -95,6 +95,7 @@ def start_etcd() -> None:
     with Path("etcd.log").open("w") as log:
         subprocess.Popen(["etcd", "--listen-client-urls", url, "--advertise-client-urls", url], stderr=log)
     os.environ["FELIX_CATALOG"] = f"etcd://{HUB}:2379/felix-uring/long-run"
+    os.environ["FELIX_TRUSTED_NETWORK"] = "true"
     init = ["felix-uring", "cluster", "init", "--yes"]
     until(lambda: subprocess.run(init, capture_output=True, check=False).returncode == 0, "etcd")
 

@@ -8,15 +8,18 @@ ends with this script. Two commands have stand-ins: `cargo` uses the programs al
 or the unit's command lines as its user. It needs etcd and jq on the PATH.
 """
 
+import http.client
 import os
 import re
 import shutil
 import signal
+import ssl
 import subprocess
 import sys
 import tempfile
 import threading
 import time
+import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -110,13 +113,13 @@ def make_host(number):
     uid = 0 if Path("/proc/self/uid_map").read_text().split()[2] == "1" else 999
     holder = start(
         f"""mkdir -p {home}/etc {home}/lib; cd {home}
-        printf 'root:x:0:0::/:\\nfelix-uring:x:{uid}:{uid}::/:\\n' >etc/passwd
+        printf 'root:x:0:0::/:\\nfelix-uring:x:{uid}:{uid}::/:\\netcd:x:0:0::/:\\n' >etc/passwd
         mount -n --bind etc /etc; mount -n --bind lib /var/lib
         echo up; exec sleep infinity""",
         ["unshare", "--net", "--mount"],
     )
     assert holder.stdout.readline() == "up\n"
-    host = ["nsenter", f"--target={holder.pid}", "--net", "--mount", "--wd", "env", "-u", "FELIX_CATALOG"]
+    host = ["nsenter", f"--target={holder.pid}", "--net", "--mount", "--wd"]
     shell(f"ip link add h{number} up master switch type veth peer name eth0 netns {holder.pid}")
     shell(f"ip link set lo up; ip address add 10.0.0.{number}/24 dev eth0; ip link set eth0 up", host)
     return host
@@ -154,6 +157,26 @@ def stop_broker(host):
     assert os.waitpid(pid, 0)[1] == 0
 
 
+def assert_closed(etcd_port, etcd_peer_port):
+    """Without credentials, only the probes of the three hosts answer."""
+    unverified = ssl.create_default_context()
+    unverified.check_hostname = False
+    unverified.verify_mode = ssl.CERT_NONE
+
+    def is_served(url):
+        try:
+            urllib.request.urlopen(url, timeout=PATIENCE_S, context=unverified).close()
+        except (OSError, http.client.HTTPException):
+            return False
+        return True
+
+    guarded = ["5002/catalog", "5002/metrics", *(f"{port}/version" for port in (2379, 2380, etcd_port, etcd_peer_port))]
+    for number in (1, 2, 3):
+        assert is_served(f"http://10.0.0.{number}:5002/live")
+        urls = [f"{scheme}://10.0.0.{number}:{rest}" for scheme in ("http", "https") for rest in guarded]
+        assert not list(filter(is_served, urls))
+
+
 def run_setup():
     """From three empty hosts to a failover. The reader works on the first host, so that one shell runs every block."""
     certificates, settings, install, etcd, init, enable, create, token, publish, freeze, thaw = setup_blocks()
@@ -167,6 +190,7 @@ def run_setup():
     on_each(terminals, enable)
     reader.run(create + token)
     assert reader.run(publish) == FIRST_PUBLISH
+    assert_closed(2379, 2380)
 
     if leader(reader) != 1:
         reader.run(f"felix-uring cluster move {SHARD} --leader broker-1 --yes --wait")
@@ -194,28 +218,34 @@ def run_with_file():
     begin_import, finish_import = blocks("docs/cluster.md")["From a file to etcd, and back"]
     hosts = make_hosts()
     reader, terminals = Terminal(), [Terminal(host) for host in hosts]
-    reader.run(certificates + settings + token + "sed -i s/127.0.0.1:5002/0.0.0.0:5002/ pki/*/broker.toml")
+    reader.run(certificates + settings + token)
     copy_to_hosts("pki")
     on_each(terminals, install)
     on_each(terminals, enable_and_wait)
     assert reader.run(publish) == FIRST_PUBLISH
 
     on_each(terminals, etcd)
-    used = "etcd://10.0.0.1:2379/felix-uring/prod"
-    shell(f"export FELIX_CATALOG={used}; " + init.replace("prod", "production"))
+    used = "etcds://10.0.0.1:2379/felix-uring/prod"
+    shell(init.replace("prod", "production"))
     stop_broker(hosts[0])
-    serve = f"setpriv --reuid felix-uring --keep-groups felix-uring serve --config {CONFIG} --catalog {used}"
+    flags = "--catalog-ca $etc/ca.pem --catalog-cert $etc/peer-cert.pem --catalog-key $etc/peer-key.pem"
+    flags = flags.replace("$etc", "/etc/felix-uring")
+    serve = f"setpriv --reuid felix-uring --keep-groups felix-uring serve --config {CONFIG} --catalog {used} {flags}"
     advice = shell(f"ulimit -l unlimited || true; {serve} 2>&1 || [ $? = 2 ]", hosts[0])
     assert "with the file again, and run `felix-uring cluster import` on an unused prefix" in advice, advice
     run_by_hand(*blocks("README.md")["Install and run"], hosts[0])
-    shell(enable, hosts[0])
-    shell("felix-uring status --wait 10.0.0.1:5002 10.0.0.2:5002 10.0.0.3:5002")
+    open_admin = f"sed -i 's/127.0.0.1:5002/0.0.0.0:5002/; s/^# admin-/admin-/' {CONFIG}"
+    for number, host in enumerate(hosts, 1):
+        if number > 1:
+            stop_broker(host)
+        shell(f"{open_admin}; {enable}", host)
+    shell(". pki/env; felix-uring status --wait 10.0.0.1:5002 10.0.0.2:5002 10.0.0.3:5002")
 
     reader.run(begin_import)
     imported = reader.run('echo "$FELIX_CATALOG"').strip()
     for number, host in enumerate(hosts, 1):
         stop_broker(host)
-        shell(f"sed -i 's|^catalog =.*|catalog = \"{imported}\"|' {CONFIG}; {enable}", host)
+        shell(f"sed -i 's|^catalog =.*|catalog = \"{imported}\"|; s/^# catalog-/catalog-/' {CONFIG}; {enable}", host)
         shell(f"felix-uring status --ready --wait 10.0.0.{number}:5002")
     reader.run(finish_import + "felix-uring cluster status --wait")
     assert reader.run(publish) == FIRST_PUBLISH + "hello\n"

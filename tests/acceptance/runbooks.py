@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs the code blocks of docs/runbooks.md, taken from the page, while a publisher checks the cluster.
 
-    tests/acceptance/runbooks.py [DIRECTORY OF THE BUILT PROGRAMS] [add] [ca] [etcd] [full]
+    tests/acceptance/runbooks.py [DIRECTORY OF THE BUILT PROGRAMS] [add] [ca] [close] [full] [letters]
 
 Each runbook gets a cluster on etcd of its own, on hosts like those of manual.py, and all run at once. `ssh` and
 `systemctl` have stand-ins. It needs the published Python client, and etcd on the PATH.
@@ -22,7 +22,7 @@ from pathlib import Path
 import felix
 
 sys.dont_write_bytecode = True
-from manual import ROOT, finish, make_host, shell, start
+from manual import ROOT, assert_closed, finish, make_host, setup_blocks, shell, start
 
 PATIENCE_S = 60
 # A published client needs up to 15 s, by its own timeouts, to leave a broker that has gone.
@@ -31,9 +31,40 @@ LONGEST_PAUSE_S = 20
 # above the three segments that a broker prepares and the further one for which the health checks want room.
 DISK = "512m"
 EVENTS, LOGS = ("t1", "default", "events"), ("t1", "default", "logs")
+SMALL = """
+segment-bytes = "12MiB"
+prewritten-segments = 1
+reserve-bytes = "24MiB"
+retention-grace-s = 1
+"""
+MAKE_DIRECTORIES = "mkdir -p -m 700 /etc/default /etc/felix-uring /var/lib/felix-uring /var/lib/etcd"
+OPEN_BROKER = """
+cores = 1
+node-id = "broker-{n}"
+data-dir = "/var/lib/felix-uring"
+catalog = "{catalog}"
+client-listen = "10.0.0.{n}:5000"
+internal-listen = "10.0.0.{n}:5001"
+admin-listen = "10.0.0.{n}:5002"
+client-cert = "/etc/felix-uring/client-cert.pem"
+client-key = "/etc/felix-uring/client-key.pem"
+internal-tls-cert = "/etc/felix-uring/peer-cert.pem"
+internal-tls-key = "/etc/felix-uring/peer-key.pem"
+internal-tls-ca = "/etc/felix-uring/ca.pem"
+"""
+OPEN_ETCD = """
+ETCD_NAME=e{n}
+ETCD_DATA_DIR=/var/lib/etcd/felix
+ETCD_LISTEN_CLIENT_URLS=http://10.0.0.{n}:2379
+ETCD_ADVERTISE_CLIENT_URLS=http://10.0.0.{n}:2379
+ETCD_LISTEN_PEER_URLS=http://10.0.0.{n}:2380
+ETCD_INITIAL_ADVERTISE_PEER_URLS=http://10.0.0.{n}:2380
+ETCD_INITIAL_CLUSTER=e1=http://10.0.0.1:2380,e2=http://10.0.0.2:2380,e3=http://10.0.0.3:2380
+ETCD_AUTO_COMPACTION_RETENTION=1h
+"""
 STAND_INS = {
     "ssh": """
-        exec env -i PATH="$PATH" $(cat "$1.enter") bash -c "${*:2}" """,
+        exec env -i PATH="$PWD/host-${1#broker-}/bin:$PATH" $(cat "$1.enter") bash -c "${*:2}" """,
     "systemctl": """
         unit=${*: -1}
         [ ! -e $unit.pid ] || kill $(cat $unit.pid)
@@ -43,7 +74,9 @@ STAND_INS = {
         touch $unit.log; from=$(wc -c <$unit.log)
         case $unit in
             etcd) set -a; . /etc/default/etcd; etcd >>$unit.log 2>&1 </dev/null & ;;
-            felix-uring) felix-uring serve --config /etc/felix-uring/broker.toml >>$unit.log 2>&1 </dev/null & ;;
+            felix-uring)
+                [ ! -e /etc/felix-uring/environment ] || export $(cat /etc/felix-uring/environment)
+                felix-uring serve --config /etc/felix-uring/broker.toml >>$unit.log 2>&1 </dev/null & ;;
         esac
         echo $! >$unit.pid
         # The unit of etcd waits until the member has joined.
@@ -75,51 +108,68 @@ def add_host(number, disk):
     return host
 
 
+def make_pki():
+    """The network, and the first step of docs/setup.md."""
+    shell("ip link set lo up; ip link add switch up type bridge; ip address add 10.0.0.100/24 dev switch")
+    shell(f"""{setup_blocks()[0]}
+        felix-uring token --tenant t1 --key-file pki/k1.pem >token
+        mkdir clients; cp pki/ca.pem clients""")
+
+
 def install_host(number, disk):
-    """As docs/setup.md does, with small segments and a short grace period."""
+    """As docs/setup.md does, but from the sample file, with small segments and a short grace period."""
     host, node, ip = add_host(number, disk), f"broker-{number}", f"10.0.0.{number}"
     sample = (ROOT / "tuning/broker.toml").read_text().replace("broker-1", node)
+    sample = re.sub(r"(?m)^# (?=(catalog|admin)-)", "", sample)
     Path(f"pki/{node}/broker.toml").write_text(
         re.sub(r"(?m)^(catalog|admin-listen) =.*", "", sample)
         + textwrap.dedent(f"""
-            catalog = "etcd://10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379/felix-uring/prod"
+            catalog = "etcds://10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379/felix-uring/prod"
             admin-listen = "{ip}:5002"
             client-advertise = "{ip}:5000"
             internal-advertise = "{ip}:5001"
-            segment-bytes = "12MiB"
-            prewritten-segments = 1
-            reserve-bytes = "24MiB"
-            retention-grace-s = 1
             """)
+        + SMALL
     )
-    etcd = re.search(r"(?ms)^ETCD_NAME=.*?(?=^END)", (ROOT / "docs/setup.md").read_text())[0].replace("$n", str(number))
-    shell(
-        f"""echo etcd:x:0:0::/: >>/etc/passwd
-        mkdir -p -m 700 /etc/default /etc/felix-uring /var/lib/felix-uring /var/lib/etcd
-        cp ../pki/ca.pem ../pki/{node}/* /etc/felix-uring
-        echo '{etcd}' >/etc/default/etcd""",
-        host,
-    )
+    etcd = setup_blocks()[3].replace("n=1\n", f"n={number}\n").replace("systemctl restart etcd", "")
+    shell(f"{MAKE_DIRECTORIES}; cp ../pki/ca.pem ../pki/admin-token ../pki/{node}/* /etc/felix-uring\n{etcd}", host)
 
 
-def set_up_cluster(disk=None):
-    shell("ip link set lo up; ip link add switch up type bridge; ip address add 10.0.0.100/24 dev switch")
-    shell("""felix-uring certs --dir pki --node=broker-{1,2,3} --name felix.example --signing-key k1
-        felix-uring token --tenant t1 --key-file pki/k1.pem >token
-        mkdir clients; cp pki/ca.pem clients""")
-    for number in (1, 2, 3):
-        install_host(number, disk)
+def start_cluster():
+    """On three installed hosts, with the variables of pki/env."""
     for starting in [start(f"ssh broker-{number} systemctl restart etcd") for number in (1, 2, 3)]:
         finish(starting)
-    (preamble,) = steps("Before you start")
-    shell(f"""{preamble.splitlines()[0]}
+    shell(""". pki/env
         felix-uring cluster init --name prod --yes
         for n in 1 2 3; do ssh broker-$n systemctl enable --now felix-uring; done
         felix-uring status --ready --wait 10.0.0.1:5002 10.0.0.2:5002 10.0.0.3:5002
         felix-uring cluster create tenant/t1 --jwks-file pki/k1.jwks.json --yes
         felix-uring cluster create stream/t1/default/events --shards 1 --replicas 3 --yes --wait
         felix-uring cluster create stream/t1/default/logs --shards 8 --replicas 3 --yes --wait""")
-    run_step(preamble)
+    run_step(*steps("Before you start"))
+
+
+def set_up_cluster(disk=None):
+    make_pki()
+    for number in (1, 2, 3):
+        install_host(number, disk)
+    start_cluster()
+
+
+def install_open_hosts(more_settings=""):
+    """Three hosts whose etcd and admin ports need no credentials, as docs/setup.md of release 0.7.0 made them."""
+    catalog = "etcd://10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379/felix-uring/prod"
+    shell(f"""ip link set lo up; ip link add switch up type bridge; ip address add 10.0.0.100/24 dev switch
+        felix-uring certs --dir pki --node broker-1 --node broker-2 --node broker-3 --name felix.example --signing-key k1
+        felix-uring token --tenant t1 --key-file pki/k1.pem >token
+        mkdir clients; cp pki/ca.pem clients
+        echo export FELIX_CATALOG={catalog} >pki/env""")
+    for number in (1, 2, 3):
+        host = add_host(number, None)
+        shell(f"{MAKE_DIRECTORIES}; cp ../pki/ca.pem ../pki/broker-{number}/* /etc/felix-uring", host)
+        settings = OPEN_BROKER.format(n=number, catalog=catalog) + SMALL + more_settings
+        Path(f"host-{number}/etc/felix-uring/broker.toml").write_text(settings)
+        Path(f"host-{number}/etc/default/etcd").write_text(OPEN_ETCD.format(n=number))
 
 
 def connect(numbers=(1, 2, 3), ca="clients/ca.pem"):
@@ -177,7 +227,6 @@ class Publisher(threading.Thread):
 
 
 def run_without_downtime(blocks):
-    set_up_cluster()
     publisher = Publisher()
     for block in blocks:
         run_step(block)
@@ -199,22 +248,28 @@ def add_broker(blocks):
 
 
 def change_ca(blocks):
+    set_up_cluster()
+    shutil.copy("pki/ca.pem", "old-ca.pem")
     run_without_downtime(blocks)
     for number in (1, 2, 3):
-        shell(f"cmp pki-new/ca.pem host-{number}/etc/felix-uring/ca.pem; cmp pki-new/ca.pem clients/ca.pem")
+        shell(f"for dir in clients host-{number}/etc/{{felix-uring,etcd}}; do cmp pki/ca.pem $dir/ca.pem; done")
         with connect([number]) as client:
             client.publish(*EVENTS, b"by the new CA")
         try:
-            connect([number], ca="pki/ca.pem")
+            connect([number], ca="old-ca.pem")
         except felix.FelixError:
             continue
         raise AssertionError(f"broker-{number} still has a certificate of the old CA")
+    run_step("felix-uring cluster status --check --wait")
 
 
-def secure_etcd(blocks):
+def close_cluster(blocks):
+    install_open_hosts("trusted-network = true\n")
+    shell("echo export FELIX_TRUSTED_NETWORK=true >>pki/env")
+    start_cluster()
     run_without_downtime(blocks)
-    for number in (1, 2, 3):
-        assert ":2379" not in shell(f"ssh broker-{number} ss -ltn")
+    assert_closed(2479, 2480)
+    shell("if grep trusted-network host-?/etc/felix-uring/broker.toml; then exit 1; fi")
 
 
 def fill():
@@ -298,14 +353,14 @@ def bring_back_dead_letters(blocks):
 RUNBOOKS = {
     "add": ("Adding a broker", add_broker),
     "ca": ("Changing the CA", change_ca),
-    "etcd": ("etcd with TLS and a password", secure_etcd),
+    "close": ("Closing an open cluster", close_cluster),
     "full": ("Emptying a full cluster", empty_full_cluster),
     "letters": ("Bringing back dead letters", bring_back_dead_letters),
 }
 
 
 def run_isolated(name, programs, script, title):
-    """Returns whether it passed."""
+    """Runs `script --isolated name` in namespaces of its own. Returns whether it passed."""
     began = time.monotonic()
     # Not /tmp, which may be in memory.
     with tempfile.TemporaryDirectory(dir="/var/tmp") as work:

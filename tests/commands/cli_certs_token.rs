@@ -36,6 +36,18 @@ fn certs(dir: &Path) -> Value {
 }
 
 #[test]
+fn a_file_that_receives_a_token_becomes_private() {
+    let dir = tempfile::tempdir().unwrap();
+    certs(dir.path());
+    let line = "umask 0; \"$0\" token --tenant t1 --key-file k1.pem > token";
+    let mut shell = Command::new("sh");
+    shell.args(["-c", line, env!("CARGO_BIN_EXE_felix-uring")]);
+    assert!(shell.current_dir(&dir).status().unwrap().success());
+    let found = dir.path().join("token").metadata().unwrap();
+    assert_eq!(found.permissions().mode() & 0o777, 0o600);
+}
+
+#[test]
 fn a_token_verifies_with_the_key_set_that_certs_wrote() {
     let dir = tempfile::tempdir().unwrap();
     let made = certs(dir.path());

@@ -192,9 +192,12 @@ def test_host_network(page: Page) -> None:
         'catalog = "/etc/felix-uring/catalog.toml"\n'
         'client-listen = "10.0.0.1:5000"\n'
         'internal-listen = "10.0.0.1:5001"\n'
+        'admin-token-file = "/etc/felix-uring/admin-token"\n'
     )
+    Path("/etc/felix-uring/admin-token").write_text("0123456789abcdef\n")
     page.run(page.blocks["Pinned cores and the host's network"])
-    page.run("podman exec felix-uring felix-uring status --wait --timeout 5m 10.0.0.1:5002")
+    token = "--admin-token-file /etc/felix-uring/admin-token"
+    page.run(f"podman exec felix-uring felix-uring status --wait --timeout 5m {token} 10.0.0.1:5002")
     page.run("podman healthcheck run felix-uring")
     threads = page.run("podman exec felix-uring sh -c 'cat /proc/1/task/*/status'")
     placed = re.findall(r"^Name:\t(\S+).*?^Cpus_allowed_list:\t(\S+)", threads, re.DOTALL | re.MULTILINE)

@@ -12,6 +12,8 @@ x-confined: &confined
 
 x-catalog: &catalog
   FELIX_CATALOG: etcd://172.29.50.10:2379/felix-uring/demo
+  # etcd and the admin ports need no credentials here. Only this host reaches their network.
+  FELIX_TRUSTED_NETWORK: "true"
 
 x-broker: &broker
   <<: *confined

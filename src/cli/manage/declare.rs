@@ -97,6 +97,7 @@ pub(crate) struct Init {
 
 impl Init {
     pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
+        self.consent.access.refuse_open_etcd()?;
         refuse_nested(&self.consent.access)?;
         let cluster = Cluster::new(Id(rand::random()), self.name.clone(), ClusterState::Running);
         let plan = |view: &View| {

@@ -44,7 +44,7 @@ fn replace_file(path: &Path, text: &str) -> std::io::Result<()> {
     if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
         return std::fs::write(path, text);
     }
-    storage_uring::atomic_file::replace(path, text.as_bytes())
+    storage_uring::atomic_file::replace_with_mode(path, text.as_bytes(), 0o600)
 }
 
 fn expect_all_registered(view: &View) -> Result<()> {
@@ -105,6 +105,7 @@ impl Import {
                 "the file has {shards} shards; etcd takes at most {MAX_SHARDS}"
             )));
         }
+        self.consent.access.refuse_open_etcd()?;
         refuse_nested(&self.consent.access)?;
         let store = self.consent.access.open()?;
         let view = store.load()?;

@@ -40,7 +40,7 @@ type Result<T> = std::result::Result<T, CommandError>;
 pub(super) enum Command {
     /// Create an empty cluster in etcd
     #[command(
-        after_help = "Example:\n  felix-uring cluster init --name prod --catalog etcd://10.0.0.1:2379/felix-uring/prod"
+        after_help = "Example:\n  felix-uring cluster init --name prod --config /etc/felix-uring/broker.toml"
     )]
     Init(declare::Init),
     /// Show the brokers, and the shards that need attention

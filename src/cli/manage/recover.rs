@@ -208,6 +208,7 @@ fn obstacle(
 
 impl Recover {
     pub(crate) fn run(&self, out: &mut dyn Write) -> Result<()> {
+        self.consent.access.refuse_open_etcd()?;
         let store = self.consent.access.open()?;
         let view = store.load()?;
         let Recovery {

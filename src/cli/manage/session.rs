@@ -461,6 +461,15 @@ impl Access {
         Store::connect(settings)
     }
 
+    /// For the commands that put a cluster into etcd.
+    pub(super) fn refuse_open_etcd(&self) -> Result<()> {
+        if self.catalog.trusts_network().map_err(CommandError::usage)? {
+            return Ok(());
+        }
+        let open = self.open()?.client.find_open().map_err(store_error)?;
+        open.map_or(Ok(()), |open| Err(CommandError::usage(open)))
+    }
+
     /// Reads the catalog, and fails if the brokers no longer follow it.
     pub(super) fn open_current(&self) -> Result<(Store, View)> {
         let store = self.open()?;

@@ -258,6 +258,11 @@ fn child_spec(spec: &ClusterSpec, plan: &ClusterPlan, index: usize, node: &NodeP
         ("FELIX_INTERNAL_TLS_CA", &plan.ca),
     ];
     let mut env = Vec::from(files.map(|(name, path)| (name.into(), path.display().to_string())));
+    // The launcher's etcd and admin ports need no credentials. A caller that gives sites has chosen their network.
+    let etcd_sites = spec.etcd.iter().flat_map(|etcd| &etcd.sites);
+    if (site.into_iter().chain(etcd_sites)).any(|site| !site.ip.is_loopback()) {
+        env.push(("FELIX_TRUSTED_NETWORK".into(), "true".into()));
+    }
     env.extend(spec.env.iter().cloned());
     ChildSpec {
         program,

@@ -37,7 +37,7 @@ impl AdminSettings {
     }
 }
 
-/// Checks the admin port's certificate, key, token and CA files by loading them.
+/// Checks the admin port's certificate, key, token and CA files by loading them, and that the port is not left open.
 pub(super) fn check(
     config: &Config,
     now_s: u64,
@@ -60,8 +60,18 @@ pub(super) fn check(
         let remedy = "name the authority of admin-cert";
         errors.push(about(&config.values, "admin-ca", &why, remedy));
     }
-    let is_plain = settings.token_file.is_some() && settings.cert_and_key.is_none();
-    if is_plain && !config.admin_listen.ip().is_loopback() {
+    if config.trusts_network || config.admin_listen.ip().to_canonical().is_loopback() {
+        return;
+    }
+    if settings.token_file.is_none() {
+        errors.push(about(
+            &config.values,
+            "admin-listen",
+            "is beyond loopback, and would show the catalog to anybody without credentials",
+            "set admin-token-file to a file with a token from `openssl rand -hex 32` (docs/access.md), or set \
+             trusted-network = true (FELIX_TRUSTED_NETWORK=true) if only operators can reach the port",
+        ));
+    } else if settings.cert_and_key.is_none() {
         warnings.push(
             "the admin token crosses the network unencrypted; set admin-cert and admin-key"
                 .to_owned(),

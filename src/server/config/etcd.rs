@@ -10,7 +10,7 @@ use super::error::{from_tls, ConfigError, ConfigErrors};
 use super::gather::{about, gather, is_file_unread, Values};
 use super::read::ValueReader;
 use super::{Config, ServeArgs};
-use crate::etcd::{Settings, Url};
+use crate::etcd::{OpenEtcd, Settings, Url};
 use crate::tls::EtcdTls;
 
 const URL_REMEDY: &str = "write it like etcd://host-1:2379,host-2:2379/felix-uring/prod";
@@ -80,9 +80,9 @@ pub(super) fn read_etcd(reader: &ValueReader, values: &Values) -> Option<Setting
     })
 }
 
-/// Checks what a broker on etcd needs beyond valid values: usable certificate and password files,
-/// and TLS between brokers.
-pub(super) fn check(etcd: &Settings, values: &Values, now_s: u64) -> Vec<ConfigError> {
+/// Checks what a broker on etcd needs beyond valid values: credentials in usable files, and TLS between brokers.
+pub(super) fn check(etcd: &Settings, config: &Config, now_s: u64) -> Vec<ConfigError> {
+    let values = &config.values;
     let pair = etcd.cert_and_key.as_ref();
     let tls = etcd.ca.as_ref().and_then(|ca| {
         let fault = EtcdTls::load(ca, pair, now_s).err()?;
@@ -103,8 +103,8 @@ pub(super) fn check(etcd: &Settings, values: &Values, now_s: u64) -> Vec<ConfigE
         )
     });
     let peers = (!values.contains_key("internal-tls-cert")).then(|| {
-        let remedy = "set internal-tls-cert, internal-tls-key and internal-tls-ca: without them \
-                      whoever reaches the internal port can rewrite the logs";
+        let remedy = "set internal-tls-cert, internal-tls-key and internal-tls-ca: brokers \
+                      serve their logs only to peers with certificates";
         about(
             values,
             "internal-tls-cert",
@@ -112,7 +112,12 @@ pub(super) fn check(etcd: &Settings, values: &Values, now_s: u64) -> Vec<ConfigE
             remedy,
         )
     });
-    tls.into_iter().chain(password).chain(peers).collect()
+    let mut errors = Vec::from_iter(tls.into_iter().chain(password).chain(peers));
+    if !config.trusts_network {
+        let open = OpenEtcd::by_settings(etcd);
+        errors.extend(open.map(|open| about(values, "catalog", &open.cause(), OpenEtcd::REMEDY)));
+    }
+    errors
 }
 
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -138,6 +143,9 @@ pub struct EtcdArgs {
     /// File with that user's password [env: FELIX_CATALOG_PASSWORD_FILE]
     #[arg(long, value_name = "PATH")]
     catalog_password_file: Option<String>,
+    /// Let init, import and recover use an etcd beyond loopback that needs no credentials [env: FELIX_TRUSTED_NETWORK]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    trusted_network: Option<String>,
     #[command(flatten)]
     admin: AdminArgs,
 }
@@ -151,6 +159,7 @@ impl EtcdArgs {
             ("catalog-key", &self.catalog_key),
             ("catalog-user", &self.catalog_user),
             ("catalog-password-file", &self.catalog_password_file),
+            ("trusted-network", &self.trusted_network),
         ];
         let given = flags
             .into_iter()
@@ -168,6 +177,18 @@ impl EtcdArgs {
         let values = self.values(&mut Vec::new());
         let path = ValueReader::new(&values).path("catalog");
         path.filter(|_| url(&values).is_none())
+    }
+
+    /// The setting `trusted-network`.
+    pub fn trusts_network(&self) -> Result<bool, ConfigErrors> {
+        let values = self.values(&mut Vec::new());
+        let reader = ValueReader::new(&values);
+        let is_trusted = reader.switch("trusted-network");
+        let errors = reader.errors.into_inner();
+        errors
+            .is_empty()
+            .then_some(is_trusted)
+            .ok_or(ConfigErrors(errors))
     }
 
     /// Resolves the etcd settings as a broker does (flag over environment over file), and those for

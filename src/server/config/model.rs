@@ -202,6 +202,8 @@ pub struct Config {
     pub(crate) disk_stall: Duration,
     pub(crate) if_copied: IfCopied,
     pub(crate) admin: super::admin::AdminSettings,
+    /// Allows an etcd and an admin port beyond loopback that need no credentials.
+    pub(crate) trusts_network: bool,
     pub(crate) more_data_dirs: Vec<PathBuf>,
     pub(super) values: Values,
 }

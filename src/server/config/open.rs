@@ -112,7 +112,7 @@ fn resolve(
 }
 
 /// Validates the settings and loads the files that they name, for `--check-config` and for a broker's start. `now_s` is
-/// the wall clock in seconds since the Unix epoch. Creates no file and opens no socket.
+/// the wall clock in seconds since the Unix epoch. Creates no file and contacts neither etcd nor a broker.
 pub fn load(
     args: &ServeArgs,
     environment: &[(String, String)],
@@ -137,7 +137,7 @@ pub fn load(
         .then(|| CatalogFile::load(&draft.config.catalog));
     let catalog = match catalog {
         None => draft.config.etcd.as_ref().map(|etcd| {
-            errors.extend(super::etcd::check(etcd, &draft.config.values, now_s));
+            errors.extend(super::etcd::check(etcd, &draft.config, now_s));
             CatalogFile::empty(&draft.config.catalog)
         }),
         Some(Ok(file)) => {
@@ -231,11 +231,11 @@ fn check_against_catalog(
             &config.values,
             "internal-tls-cert",
             &format!("must be set for replication, and {title} has replicas"),
-            "set internal-tls-cert, internal-tls-key and internal-tls-ca, or use replicas = 1: without them whoever reaches the internal port can rewrite the logs",
+            "set internal-tls-cert, internal-tls-key and internal-tls-ca, or use replicas = 1: brokers serve their logs only to peers with certificates",
         ));
-    } else {
+    } else if catalog.nodes().len() > 1 {
         warnings.push(format!(
-            "brokers do not authenticate each other: whoever reaches {} is a peer; set internal-tls-cert, internal-tls-key and internal-tls-ca",
+            "brokers do not authenticate each other, so an impostor could receive forwarded records and tokens, and whoever reaches {} sees the tenants' usage; set internal-tls-cert, internal-tls-key and internal-tls-ca",
             config.internal_listen
         ));
     }

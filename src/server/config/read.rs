@@ -174,7 +174,7 @@ impl<'a> ValueReader<'a> {
         })
     }
 
-    fn switch(&self, name: &'static str) -> bool {
+    pub(super) fn switch(&self, name: &'static str) -> bool {
         let Some(found) = self.find(name) else {
             return false;
         };
@@ -294,6 +294,7 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
         tls_cert_export: reader.path("tls-cert-export"),
         etcd: etcd::read_etcd(reader, values),
         admin: super::admin::read_admin(reader),
+        trusts_network: reader.switch("trusted-network"),
         disk_stall: reader.ms("disk-stall-ms"),
         member: etcd::read_member(reader),
         if_copied: match reader.word("if-copied") {

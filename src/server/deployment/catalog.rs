@@ -7,7 +7,7 @@ use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::CatalogFile;
 
 use crate::config::{Config, IfCopied};
-use crate::etcd::{BlockingClient, Settings};
+use crate::etcd::{BlockingClient, OpenEtcd, Settings};
 use crate::lifecycle::disks::Disks;
 use crate::lifecycle::identity::membership::{read_remembered, storage_id};
 use crate::preflight::{Check, Remedy};
@@ -24,7 +24,7 @@ pub(super) fn check_catalog(config: &Config) -> (Check, Option<View>) {
     };
     let needed = "an etcd that answers, with a cluster that this broker can join";
     let check = Check::ok(NAME, settings.url.to_string(), needed);
-    let (view, silent) = match read(settings) {
+    let (view, silent) = match read(settings, config.trusts_network) {
         Ok(found) => found,
         Err((cause, remedy)) => return (check.fail(cause, Remedy::new(remedy, "", "")), None),
     };
@@ -58,12 +58,12 @@ fn check_file(config: &Config) -> Check {
 }
 
 /// Returns the cluster, and the endpoints that do not answer.
-fn read(settings: &Settings) -> Result<(View, Vec<String>), Objection> {
+fn read(settings: &Settings, trusts_network: bool) -> Result<(View, Vec<String>), Objection> {
     let client = BlockingClient::new(settings.clone()).map_err(|error| {
         let remedy = "raise the limit on open files".to_owned();
         (format!("no client for etcd can be made: {error}"), remedy)
     })?;
-    let view = client.load().map_err(|error| {
+    let unreadable = |error: StoreError| {
         let remedy = match error {
             StoreError::Denied(_) => {
                 "correct catalog-user, catalog-password-file or catalog-cert, and let that user read and write the prefix"
@@ -71,7 +71,13 @@ fn read(settings: &Settings) -> Result<(View, Vec<String>), Objection> {
             _ => "start etcd, open its port to this host, or correct catalog and catalog-ca",
         };
         (error.to_string(), remedy.to_owned())
-    })?;
+    };
+    if !trusts_network {
+        if let Some(open) = client.find_open().map_err(unreadable)? {
+            return Err((open.cause(), OpenEtcd::REMEDY.to_owned()));
+        }
+    }
+    let view = client.load().map_err(unreadable)?;
     let members = client.health().into_iter();
     let silent = members.filter(|(_, health)| matches!(health, Err(StoreError::Unavailable(_))));
     Ok((view, silent.map(|(addr, _)| addr.to_string()).collect()))

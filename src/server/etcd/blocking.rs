@@ -11,7 +11,7 @@ use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::HostPort;
 use tokio::runtime::{Builder, Runtime};
 
-use super::{Client, Settings};
+use super::{Client, OpenEtcd, Settings};
 
 /// How long a request is retried: longer than an election in etcd.
 const PATIENCE: Duration = Duration::from_secs(4);
@@ -60,6 +60,17 @@ impl BlockingClient {
             }
             untried = untried.saturating_sub(1);
         }
+    }
+
+    /// Whether this etcd is beyond loopback and needs no credentials.
+    pub fn find_open(&self) -> Result<Option<OpenEtcd>, StoreError> {
+        let settings = &self.client.settings;
+        if let Some(open) = OpenEtcd::by_settings(settings) {
+            return Ok(Some(open));
+        }
+        // An etcd that is still starting would pass the probe.
+        self.call(Request::Get(Key::Cluster.to_string()))?;
+        Ok(self.runtime.block_on(OpenEtcd::by_probe(settings)))
     }
 
     /// Reads all keys under the cluster's prefix, at one revision, into a view.

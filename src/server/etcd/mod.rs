@@ -7,10 +7,12 @@ mod client;
 mod connection;
 pub mod grpc;
 mod liveness;
+mod open;
 mod settings;
 
 pub use blocking::BlockingClient;
 pub(crate) use client::Client;
+pub use open::OpenEtcd;
 pub use settings::{Settings, Url};
 
 #[cfg(test)]

@@ -3,16 +3,18 @@
 //! Files that were unlinked or moved away can be written to for as long as they are open: without this look a
 //! broker whose directory is gone would acknowledge records no start will ever find.
 
+use std::fs::Permissions;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+
+use storage_uring::datadir::Layout;
 
 /// How often the path is looked at. Both are held open by the storage, so that looking needs no disk.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Makes the directory where there is none. Records are anybody's who can read the files, and their modes are
-/// the umask's: the directory keeps others out.
+/// Makes the directory where there is none, for the broker's user alone.
 pub(super) fn create(dir: &Path) -> io::Result<()> {
     // Those above it may be shared with others.
     if let Some(parent) = dir.parent() {
@@ -25,17 +27,18 @@ pub(super) fn create(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// A warning about a directory that lets others in. Its mode is the operator's, and stays.
-pub(super) fn open_to_others(dir: &Path) -> Option<String> {
-    let mode = std::fs::metadata(dir).ok()?.mode() & 0o777;
-    // To list it or to pass through it: the names of the files are known.
-    (mode & 0o005 != 0).then(|| {
-        format!(
-            "the data directory {} has mode {mode:o}: its records can be read by every user of this host; \
-             chmod 700 it",
-            dir.display()
-        )
-    })
+/// Keeps other users from the records, whatever modes an earlier run or a copy has given their files. The data directory
+/// itself keeps its mode, because it may be shared, or belong to somebody else.
+pub(super) fn close_logs(dir: &Path) -> io::Result<()> {
+    let logs = Layout::new(dir).core_logs();
+    let mode = match logs.metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        found => found?.mode(),
+    };
+    if mode & 0o077 == 0 {
+        return Ok(());
+    }
+    std::fs::set_permissions(logs, Permissions::from_mode(mode & !0o077))
 }
 
 /// Device and inode.

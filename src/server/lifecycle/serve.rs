@@ -4,6 +4,7 @@
 //! addresses, and turns signals into an orderly stop. It never touches the data path.
 
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::sync::mpsc;
 use std::sync::Arc;
@@ -161,8 +162,9 @@ fn check_host(config: &Config) -> Result<(), ServeError> {
                 &error,
             )
         })?;
-        if let Some(warning) = data_dir::open_to_others(&dir) {
-            tracing::warn!("{warning}");
+        if let Err(error) = data_dir::close_logs(&dir) {
+            let dir = dir.display();
+            tracing::warn!(%error, "other users may be able to read the records in {dir}; give its files to the broker's user");
         }
     }
     let report = preflight_report(config);
@@ -421,14 +423,19 @@ fn export_certificate(config: &Config, tls: &ClientTls) -> Result<(), ServeError
     Ok(())
 }
 
-/// Keeps the blocks that the file has, because a full disk might not give them back.
+/// Keeps the blocks that the file has, because a full disk might not give them back. A new file is readable by all,
+/// whatever the umask, because clients may run as other users.
 fn write_in_place(path: &std::path::Path, content: &[u8]) -> std::io::Result<()> {
+    let is_new = !path.exists();
     let mut options = std::fs::File::options();
     let mut file = options
         .write(true)
         .create(true)
         .truncate(false)
         .open(path)?;
+    if is_new {
+        file.set_permissions(std::fs::Permissions::from_mode(0o644))?;
+    }
     std::io::Write::write_all(&mut file, content)?;
     if file.metadata()?.is_file() {
         file.set_len(content.len() as u64)?;

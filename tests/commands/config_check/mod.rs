@@ -2,6 +2,7 @@
 //! setting, its value, the requirement that it violates and a remedy.
 
 mod files;
+mod network;
 mod sources;
 mod values;
 

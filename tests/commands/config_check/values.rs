@@ -138,7 +138,7 @@ fn values_that_are_wrong_together() {
             "differ from client-listen",
         ),
         (
-            &[("admin-listen", "[::]:5001")],
+            &[("admin-listen", "[::]:5001"), ("trusted-network", "true")],
             "admin-listen",
             "differ from internal-listen",
         ),

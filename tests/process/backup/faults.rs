@@ -1,22 +1,14 @@
 //! Backups under faults: damaged files, killed commands, operator mistakes, and unauthorized backup requests.
 
 use std::fs;
-use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring::ids::{CorrelationId, NodeId};
-use felix_uring::tls::PeerTls;
 use felix_uring::wire::client::messages::StartAt;
-use felix_uring::wire::internal::{
-    BackupOp, BackupRequest, ErrorCode, Extension, FetchForm, FetchRequest, ReplicaLog,
-};
-use quinn::crypto::rustls::QuicClientConfig;
 
 use super::{read, Backups, RECEIVED};
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::call;
 use crate::support::command::{felix, run};
-use crate::support::dialler::{hello, shard, PeerStream};
 use crate::support::replica_set::client;
 use crate::support::{eventually, PATIENCE};
 
@@ -131,53 +123,4 @@ fn a_certificate_of_another_authority_reads_nothing() {
         .settings
         .push(("FELIX_CATALOG", brokers.cluster.catalog().to_owned()));
     backups.is_refused("create", 4, "internal-tls-cert");
-}
-
-#[tokio::test]
-async fn a_broker_without_peer_certificates_gives_a_stranger_no_records() {
-    let mut brokers = Brokers::prepare_with(1, |_| {});
-    brokers
-        .cluster
-        .node_mut(0)
-        .command_mut()
-        .env
-        .retain(|(name, _)| !name.starts_with("FELIX_INTERNAL_TLS"));
-    brokers.start_node(0);
-
-    let tls = PeerTls::unauthenticated(&NodeId::new("anybody").unwrap()).unwrap();
-    let crypto = QuicClientConfig::try_from(Arc::clone(tls.client_config())).unwrap();
-    let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).unwrap();
-    let address = brokers.cluster.node(0).internal_addr();
-    let connecting = endpoint.connect_with(
-        quinn::ClientConfig::new(Arc::new(crypto)),
-        address,
-        "node-1",
-    );
-    let (send, receive) = connecting.unwrap().await.unwrap().open_bi().await.unwrap();
-    let mut stream = PeerStream::of(send, receive);
-    stream.send(hello(0, "anybody")).await;
-    stream.message().await;
-    let request = BackupRequest {
-        correlation: CorrelationId(1),
-        shard: shard(FIRST, 1),
-        log: ReplicaLog::Stream,
-        op: BackupOp::Read,
-        offset: 0,
-        argument: 1,
-        data: Default::default(),
-    };
-    let fetch = FetchRequest::new(
-        CorrelationId(2),
-        shard(FIRST, 1),
-        request.log,
-        FetchForm::Records,
-        0..1,
-    );
-    for request in [Extension::Backup(request), Extension::Fetch(fetch)] {
-        stream.send(request.parts().unwrap().concat()).await;
-        assert_eq!(
-            stream.message().await.error_code(),
-            Some(ErrorCode::Unauthorized)
-        );
-    }
 }

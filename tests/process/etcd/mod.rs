@@ -9,6 +9,7 @@ pub mod harness;
 mod hosts;
 mod linger;
 pub mod load;
+mod open;
 mod outages;
 mod stops;
 mod up;

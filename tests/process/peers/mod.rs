@@ -10,3 +10,4 @@ mod input;
 mod limits;
 mod link_cut;
 mod stream_resets;
+mod uncertified;

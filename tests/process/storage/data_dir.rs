@@ -1,12 +1,18 @@
 //! The data directory: its permissions, and what a broker does when it disappears.
 
+use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
+use felix_uring::cluster::NodeSite;
 use felix_uring::wire::client::messages::StartAt;
 
-use crate::support::brokers::{Brokers, FIRST};
+use crate::support::brokers::{Brokers, BROKER, FIRST};
 use crate::support::client::{refusal, Client};
+use crate::support::command::run;
+use crate::support::replica_set::client;
 use crate::support::PATIENCE;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -58,22 +64,63 @@ async fn a_directory_that_is_renamed_away_ends_writes_and_readiness() {
     assert_eq!(stream.must_publish(FIRST, b"next").await, 1);
 }
 
+fn mode(path: &Path) -> u32 {
+    path.metadata().expect("there").permissions().mode() & 0o777
+}
+
 #[test]
 fn a_directory_the_broker_makes_is_its_own_alone() {
     let mut brokers = Brokers::prepare_with(1, |_| {});
     let dir = brokers.cluster.node(0).data_dir().to_path_buf();
-    let warned = "can be read by every user of this host";
     std::fs::remove_dir(&dir).expect("an empty directory");
     brokers.start_node(0);
-    let mode = std::fs::metadata(&dir).expect("made").permissions().mode();
-    assert_eq!(mode & 0o777, 0o700);
-    assert!(!brokers.log(0).contains(warned), "{}", brokers.log(0));
+    assert_eq!(mode(&dir), 0o700);
+}
 
-    // An existing directory keeps its mode.
-    brokers.stop(0);
-    std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).expect("set");
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn records_are_private_in_an_open_directory_whatever_the_umask() {
+    let mut brokers = Brokers::prepare_with(1, |spec| {
+        spec.sites = vec![NodeSite {
+            ip: Ipv4Addr::LOCALHOST.into(),
+            launcher: ["sh", "-c", "umask 0; exec \"$@\"", "sh"]
+                .map(Into::into)
+                .into(),
+        }];
+    });
+    let dir = brokers.cluster.node(0).data_dir().to_path_buf();
+    let in_dir = |line: &str| {
+        let mut shell = Command::new("sh");
+        let ran = run(shell.args(["-c", line, BROKER]).current_dir(&dir), PATIENCE);
+        assert_eq!(ran.code(), 0, "{line}: {ran:?}");
+        ran.stdout
+    };
+    let list_open = "find . -mindepth 1 ! -type l -perm /077";
+    in_dir("chmod 755 .");
     brokers.start_node(0);
-    let mode = std::fs::metadata(&dir).expect("there").permissions().mode();
-    assert_eq!(mode & 0o777, 0o755);
-    brokers.wait_log(0, warned);
+    let (_client, mut stream) = client(&brokers, 0).await;
+    stream.must_publish(FIRST, "private").await;
+    brokers.stop(0);
+    assert_eq!(in_dir(list_open), "");
+    in_dir("umask 0; \"$0\" log delete . --stream t1/default/first --yes");
+    assert_eq!(in_dir(list_open), "");
+
+    // Files that were made under a wider umask, or by a copy.
+    in_dir("chmod -R go+rX .");
+    brokers.start_node(0);
+    assert_eq!(mode(&dir.join("core-log")), 0o700);
+    assert_eq!(mode(&dir), 0o755);
+}
+
+#[test]
+fn the_exported_certificate_is_for_all_users() {
+    let mut brokers = Brokers::prepare_with(1, |_| {});
+    let exported = brokers.file(0, "exported.pem");
+    let node = brokers.cluster.node_mut(0);
+    let args = &mut node.command_mut().args;
+    let at = args.iter().position(|arg| arg == "--client-cert").unwrap();
+    // That flag, `--client-key` and their values.
+    args.drain(at..at + 4);
+    node.set_flag("--tls-cert-export", &exported);
+    brokers.start_node(0);
+    assert_eq!(mode(&exported), 0o644);
 }

@@ -185,7 +185,7 @@ impl<H: Host> PeerStream<'_, H> {
         {
             return Err(PeerCode::UnsupportedKind);
         }
-        self.check_replication_room(batch.wire_bytes())
+        self.admit_to_log(batch.wire_bytes())
             .map_err(|(code, _)| code)?;
         let route = stream.and_then(|stream| stream.shards.get(head.shard as usize));
         route.ok_or_else(|| {

@@ -135,7 +135,10 @@ impl<H: Host> PeerStream<'_, H> {
                 return self.close_for_unreadable("a frame of several publishes cannot be read")
             }
             Ok(Extension::Fence { shard, log, .. }) => {
-                return self.submit_unrouted(id, &shard, log, Work::Fence, 0)
+                return match self.check_certified() {
+                    Ok(()) => self.submit_unrouted(id, &shard, log, Work::Fence, 0),
+                    Err(refusal) => self.refuse(kind, id, refusal),
+                }
             }
             Ok(Extension::Backup(request)) => return self.backup(request),
             Ok(Extension::Fetch(request)) => return self.fetch(request),
@@ -163,6 +166,10 @@ impl<H: Host> PeerStream<'_, H> {
     }
 
     fn take_group_names(&mut self, id: CorrelationId, names: &[u8]) {
+        // A trim stores a position for each group that is named here.
+        if let Err(refusal) = self.check_certified() {
+            return self.refuse(Kind::ReplicateRecords, id, refusal);
+        }
         let Some(names) = felix_uring_protocol::machines::group::names::decode(names) else {
             let refusal = (PeerCode::Malformed, "the names of the groups do not decode");
             return self.refuse(Kind::ReplicateRecords, id, refusal);
@@ -227,10 +234,19 @@ impl<H: Host> PeerStream<'_, H> {
         cx.state.stopping_cores.is_any_awaiting_peers()
     }
 
-    pub(super) fn check_replication_room(
-        &mut self,
-        bytes: usize,
-    ) -> Result<(), PeerRefusal<'static>> {
+    /// Only forwards carry a token. Every other request that reads or changes a log reaches the records of all tenants.
+    fn check_certified(&self) -> Result<(), PeerRefusal<'static>> {
+        let detail =
+            "logs are served only to peers with certificates; set internal-tls-cert on the brokers";
+        match self.conn.holder {
+            Some(_) => Ok(()),
+            None => Err((PeerCode::Unauthorized, detail)),
+        }
+    }
+
+    /// Whether a request of replication, of a backup or of a fetch may go on to its log.
+    pub(super) fn admit_to_log(&mut self, bytes: usize) -> Result<(), PeerRefusal<'static>> {
+        self.check_certified()?;
         if self.cx.is_draining && !self.follows_while_draining() {
             return Err((PeerCode::Unavailable, "this broker is stopping"));
         }
@@ -248,7 +264,7 @@ impl<H: Host> PeerStream<'_, H> {
     fn replicate(&mut self, frame: RequestFrame) {
         let (kind, id) = (Kind::ReplicateRecords, frame.correlation);
         let bytes = frame.body.wire_bytes();
-        if let Err(refusal) = self.check_replication_room(bytes) {
+        if let Err(refusal) = self.admit_to_log(bytes) {
             return self.refuse(kind, id, refusal);
         }
         let (routes, shard_kind) = (Arc::clone(&self.cx.routes), kind_of(frame.log));

@@ -34,16 +34,11 @@ pub(super) fn shard_id(shard: &ShardRef, kind: ShardKind) -> Option<ShardId> {
 impl<H: Host> PeerStream<'_, H> {
     pub(super) fn backup(&mut self, request: BackupRequest) {
         let (id, shard, log) = (request.correlation, request.shard.clone(), request.log);
-        // These requests carry no token, and reach the records of every tenant.
-        if self.conn.holder.is_none() {
-            let detail = "backups need peer certificates; set internal-tls-cert on the brokers";
-            return self.refuse(KIND, id, (PeerCode::Unauthorized, detail));
-        }
         let bytes = match request.op {
             BackupOp::Read => BLOCK_BYTES,
             _ => request.data.len(),
         };
-        match self.check_replication_room(bytes) {
+        match self.admit_to_log(bytes) {
             Ok(()) => self.submit_unrouted(id, &shard, log, Work::Backup(Box::new(request)), bytes),
             Err(refusal) => self.refuse(KIND, id, refusal),
         }
@@ -51,32 +46,16 @@ impl<H: Host> PeerStream<'_, H> {
 
     pub(super) fn fetch(&mut self, request: FetchRequest) {
         let (id, shard, log) = (request.correlation, request.shard.clone(), request.log);
-        // Without certificates a peer is taken at its word, as for replication, and gets only its own shards.
-        if self.conn.holder.is_none()
-            && (request.form == FetchForm::AcceptLoss || !self.is_from_replica(&shard, log))
-        {
-            let detail = "only a replica or a certified peer may read a log; set internal-tls-cert on the brokers";
-            return self.refuse(KIND, id, (PeerCode::Unauthorized, detail));
-        }
         // A stop asks about hundreds of shards at once, and those answers have no records.
         let bytes = if request.form == FetchForm::Unloaded {
             0
         } else {
             BLOCK_BYTES
         };
-        match self.check_replication_room(bytes) {
+        match self.admit_to_log(bytes) {
             Ok(()) => self.submit_unrouted(id, &shard, log, Work::Fetch(Box::new(request)), bytes),
             Err(refusal) => self.refuse(KIND, id, refusal),
         }
-    }
-
-    fn is_from_replica(&mut self, shard: &ShardRef, log: ReplicaLog) -> bool {
-        let routes = &self.cx.routes;
-        let route = shard_id(shard, kind_of(log)).and_then(|it| routes.shard(&it));
-        let sender = routes.node_by_id(&self.conn.peer_name());
-        route
-            .zip(sender)
-            .is_some_and(|(route, sender)| route.replicas.contains(&sender))
     }
 
     pub(super) fn answer_with_data(&mut self, correlation: CorrelationId, answer: &Extension) {

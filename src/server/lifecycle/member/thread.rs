@@ -22,7 +22,7 @@ use super::admission::Admission;
 use super::{Report, Stage, SAVE_PERIOD};
 use crate::admin::{MemberSnapshot, SharedState};
 use crate::config::Config;
-use crate::etcd::{Client, Settings};
+use crate::etcd::{Client, OpenEtcd, Settings};
 use crate::host::catalog_outbox::Outbox;
 use crate::host::wall_s;
 use crate::lifecycle::serve::catalog_snapshot;
@@ -69,6 +69,7 @@ pub(super) fn spawn(
     let (reports, receiver) = watch::channel(Report::default());
     let mut driver = Driver {
         member,
+        unprobed: (!admission.config.trusts_network).then(|| etcd.clone()),
         admission,
         client: Arc::new(Client::new(etcd.clone())),
         calls: JoinSet::new(),
@@ -134,6 +135,8 @@ struct Driver {
     member: Member,
     admission: Admission,
     client: Arc<Client>,
+    /// The etcd, until it has been probed for needing credentials.
+    unprobed: Option<Settings>,
     calls: JoinSet<(Task, Result<Response, StoreError>)>,
     watch: Option<Watch>,
     cores: Vec<Outbox>,
@@ -165,6 +168,9 @@ impl Driver {
                     let (task, result) = joined.map_err(|error| error.to_string())?;
                     let metrics = self.state.metrics().control();
                     metrics.etcd_errors.add_shared(result.is_err().into());
+                    if result.is_ok() {
+                        self.refuse_open_etcd().await?;
+                    }
                     self.member.handle_response(task, result, boot_time());
                 }
                 Some((id, event)) = Watch::next(&mut self.watch) => {
@@ -181,6 +187,15 @@ impl Driver {
                 () = tokio::time::sleep(sleep) => {}
             }
         }
+    }
+
+    /// Acts at etcd's first answer only. The broker has then used nothing from etcd, and has no lease to keep alive.
+    async fn refuse_open_etcd(&mut self) -> Result<(), String> {
+        let Some(etcd) = self.unprobed.take() else {
+            return Ok(());
+        };
+        let open = OpenEtcd::by_probe(&etcd).await;
+        open.map_or(Ok(()), |open| Err(open.to_string()))
     }
 
     fn enter(&mut self, stage: Stage) {
