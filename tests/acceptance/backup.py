@@ -215,7 +215,8 @@ def free_space(site, copy, free):
 
 def drill(catalog):
     make_pki()
-    shell("felix-uring certs --dir pki --node broker-4 --name felix.example --name 10.0.0.4; mkdir bucket")
+    shell("""felix-uring certs --dir pki --node broker-4 --name felix.example --name 10.0.0.4
+        cp pki/ca.pem pki/admin-token pki/broker-4; mkdir bucket""")
     site = Site(catalog, hosts=3, cores=1, has_names=True)
     written = back_up(site)
     site.destroy()

@@ -96,7 +96,8 @@ def steps(title):
 def run_step(block):
     """Variables and functions last from step to step, as in one shell."""
     save = "{ export -p; declare -p nodes admins; declare -f; } >shell.state"
-    return shell(f"set +x; touch shell.state; . ./shell.state; set -x\n{block}\nset +x; {save}")
+    # `set -e` overlooks a failure before a last `&&`.
+    return shell(f"set +x; touch shell.state; . ./shell.state; set -x\n{block}\n[ $? = 0 ]; set +x; {save}")
 
 
 def add_host(number, disk):
@@ -132,7 +133,7 @@ def install_host(number, disk):
         + SMALL
     )
     etcd = setup_blocks()[3].replace("n=1\n", f"n={number}\n").replace("systemctl restart etcd", "")
-    shell(f"{MAKE_DIRECTORIES}; cp ../pki/ca.pem ../pki/admin-token ../pki/{node}/* /etc/felix-uring\n{etcd}", host)
+    shell(f"{MAKE_DIRECTORIES}; cp ../pki/{node}/* /etc/felix-uring\n{etcd}", host)
 
 
 def start_cluster():
