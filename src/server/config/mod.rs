@@ -4,7 +4,7 @@
 //! combinations, and reports all mistakes in one run. One table, [`SETTINGS`], feeds the help, the names, the defaults
 //! and the ranges.
 //!
-//! Opens no sockets and writes no files. [`load`] reads the catalog and the certificates, because
+//! Contacts neither etcd nor a broker, and writes no files. [`load`] reads the catalog and the certificates, because
 //! most mistakes are there.
 //!
 //! Invariants:

@@ -11,8 +11,8 @@ use futures_util::future::join_all;
 use super::grpc::Keyspace;
 use super::{Client, Settings};
 
-/// How long a member may take to answer the read without credentials. A member that is down delays a start this long.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a member may take to answer the read without credentials. A member that hangs delays a start this long.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why an etcd counts as open, with one of its members beyond loopback.
 #[derive(Debug)]
