@@ -60,7 +60,7 @@ def cluster(name: str) -> Iterator[tuple[str, str]]:
         client = f"--addr {facts['nodes'][0]['client']} --ca {name}/ca.pem --token {facts['token']}"
         yield (
             f"--node-id node-1 --catalog {name}/catalog.toml --internal-tls-ca {name}/ca.pem {peer}",
-            f"felix-bench forward {client} --direct --verify none --warmup 0s --rounds 1",
+            f"felix-bench forward {client} --stream events --direct --verify none --warmup 0s --rounds 1",
         )
     finally:
         process.terminate()

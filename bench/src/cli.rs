@@ -77,7 +77,7 @@ enum Command {
     /// The same load on Redis Streams, NATS JetStream and this broker
     Peers(PeersArgs),
     /// Recommend cores and queue depth for this host, or find the rate that a running cluster holds
-    #[command(mut_arg("stream", |arg| arg.help("Stream of the running cluster")))]
+    #[command(mut_arg("stream", |arg| arg.help("Stream of the running cluster; required with --addr")))]
     Sweep(Box<SweepArgs>),
     /// Small forwarded publishes beside large ones on the same link
     Beside(BesideArgs),
@@ -93,7 +93,7 @@ enum Command {
     Idle(IdleArgs),
     /// Load a cache, check every answer, report
     #[command(
-        mut_arg("stream", |arg| arg.long("cache").default_value("primary").help("Cache of the running cluster")),
+        mut_arg("stream", |arg| arg.long("cache").default_value("primary").help("Cache of the running cluster; required with --addr")),
         mut_arg("addr", |arg| arg.conflicts_with_all(["reopen", "compaction", "beside_publishes", "watchers"]))
     )]
     Cache {
@@ -237,7 +237,9 @@ fn parse_and_record(args: Vec<OsString>) -> Result<Cli, clap::Error> {
         if let Some(Err(why)) = access.map(|it| crate::admin::configure(it, matches)) {
             return Err(clap::Error::raw(clap::error::ErrorKind::Io, why + "\n"));
         }
-        shell_names::announce_target(name, matches);
+        shell_names::announce_target(name, matches).map_err(|why| {
+            clap::Error::raw(clap::error::ErrorKind::MissingRequiredArgument, why + "\n")
+        })?;
         let token_file = || matches.get_one::<PathBuf>("token_file").cloned();
         if let Command::Sweep(args) = &mut cli.command {
             args.token_file = token_file();

@@ -73,8 +73,13 @@ pub(crate) struct RemoteArgs {
     /// Namespace in the running cluster
     #[arg(long, default_value = "default", value_name = "NAME")]
     pub namespace: String,
-    /// Stream of the running cluster; its first shard is used
-    #[arg(long, default_value = "events", value_name = "NAME")]
+    /// Stream of the running cluster; required with --addr. Its first shard is used
+    #[arg(
+        long,
+        default_value = "events",
+        hide_default_value = true,
+        value_name = "NAME"
+    )]
     pub stream: String,
     /// Name in the running brokers' certificates; beside a full NAME the default is each broker's host
     #[arg(long, default_value = "localhost", value_name = "NAME")]

@@ -7,15 +7,12 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{value_parser, Arg, ArgMatches, Command};
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::ids::ShardKind;
-
-const TIME_TO_INTERRUPT: Duration = Duration::from_secs(3);
 
 /// The kind of name that a command takes. Its word is also the command's flag for a short name.
 fn kind_of(command: &str) -> ShardKind {
@@ -123,32 +120,25 @@ pub(crate) fn expand(
     Ok(args)
 }
 
-/// Says which stream or cache of a running cluster `command` is about to load. If the command line names none, that is
-/// the default one, which an application may be using: the warning is then followed by time for Ctrl-C.
-pub(crate) fn announce_target(command: &str, given: &ArgMatches) {
+/// Says which stream or cache of a running cluster `command` is about to load. Fails if the command line names none,
+/// because an application may be using the default one, and the load's records cannot be taken out again.
+pub(crate) fn announce_target(command: &str, given: &ArgMatches) -> Result<(), String> {
     let text = |id| given.try_get_one::<String>(id).ok().flatten();
-    let is_set = |id| given.try_contains_id(id).unwrap_or(false);
-    let (true, Some(tenant), Some(namespace), Some(name)) = (
-        is_set("addr"),
-        text("tenant"),
-        text("namespace"),
-        text("stream"),
-    ) else {
-        return;
+    let has_addr = given.try_contains_id("addr").unwrap_or(false);
+    let (true, Some(tenant), Some(namespace), Some(name)) =
+        (has_addr, text("tenant"), text("namespace"), text("stream"))
+    else {
+        return Ok(());
     };
     let kind = kind_of(command).word();
-    let target = format!("{kind}/{tenant}/{namespace}/{name}");
-    if given.value_source("stream") != Some(ValueSource::DefaultValue) {
-        return eprintln!("felix-bench: loading {target}");
+    if given.value_source("stream") == Some(ValueSource::DefaultValue) {
+        return Err(format!(
+            "a load on a running cluster needs the name of a {kind} that no application uses; \
+             create one, and give it as {kind}/{tenant}/{namespace}/load or with --{kind}"
+        ));
     }
-    eprintln!(
-        "felix-bench: warning: no {kind} is named, so the load's records go to {target}, where its readers get them; \
-         press Ctrl-C now, and name a {kind} of its own"
-    );
-    // Loads that start together on several hosts wait for their time anyway.
-    if !is_set("start_at") {
-        std::thread::sleep(TIME_TO_INTERRUPT);
-    }
+    eprintln!("felix-bench: loading {kind}/{tenant}/{namespace}/{name}");
+    Ok(())
 }
 
 /// The name that was given in full, by itself or as the value of `--stream` or `--cache`, and how it was written.

@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 
+use felix_uring_protocol::wire::client::later::{self, LogStart, LogStartView};
 use felix_uring_protocol::wire::client::messages::{StreamRead, StreamRecord, StreamRecords};
+use felix_uring_protocol::wire::client::Message;
 
 use crate::{encode, request, Attempt, Client, Connection, Fault, Outage};
 
@@ -103,6 +105,29 @@ impl Client {
     /// The offsets that can be read now.
     pub async fn bounds(&self, shard: u32) -> Attempt<Range<u64>> {
         Ok(self.nearest(shard, 0).await?..self.nearest(shard, u64::MAX).await?)
+    }
+
+    /// Where the shard begins now. A broker that does not say from which time on it is complete vouches for none.
+    pub async fn log_start(&self, shard: u32) -> Attempt<LogStartView> {
+        let request = request!(
+            self,
+            LogStart {
+                stream,
+                shard,
+                request_id: 0
+            }
+        );
+        match self
+            .call(shard, &later::wrap(LogStart::TYPE, &request))
+            .await
+        {
+            Err(Fault::Unsupported) => Ok(LogStartView {
+                offset: self.nearest(shard, 0).await?,
+                complete_from_micros: u64::MAX,
+                request_id: 0,
+            }),
+            answer => answer,
+        }
     }
 
     /// Where the last `count` records among `offsets` begin. They are counted, because some offsets hold no event.

@@ -1,7 +1,7 @@
 # Sourced by the scripts beside it: starts a local cluster, reads what it says of itself, stops it.
 #
-# Wants `binary`, `nodes`, `python` and perhaps `catalog`. Gives `dir`, `failed`, `clients`, `field NAME` and
-# `stop_cluster`. Whatever happens, the cluster and `dir` are gone when the script ends; after a
+# Wants `binary`, `nodes`, `python` and perhaps `catalog` and `attempts`. Gives `dir`, `failed`, `clients`,
+# `field NAME` and `stop_cluster`. Whatever happens, the cluster and `dir` are gone when the script ends; after a
 # failure the brokers' last words are printed.
 
 [ -x "$binary" ] || { echo "no program at $binary; build it or name one with --binary" >&2; exit 2; }
@@ -27,7 +27,7 @@ finish() {
 trap finish EXIT
 
 "$binary" cluster up --nodes "$nodes" --shards 6 --catalog "${catalog:-file}" --dir "$dir/cluster" --json \
-    >"$dir/up.json" 2>"$dir/up.err" &
+    -- --group-max-attempts "${attempts:-5}" >"$dir/up.json" 2>"$dir/up.err" &
 up_pid=$!
 for _ in $(seq 1 900); do
     [ -s "$dir/up.json" ] && break

@@ -108,8 +108,9 @@ async def groups(client: Scoped, stream: str, name: str) -> None:
             await client.group_ack(*group, record.offset)
     offset = await client.publish(stream, b"poison")
     for way_out in (client.group_redrive, client.group_discard):
-        while records := await client.group_poll(*group, wait=0.3, consumer="one"):
-            await client.group_nack(*group, records[0])
+        while not await client.group_dead_letters(*group):
+            for record in await client.group_poll(*group, wait=0.3, consumer="one"):
+                await client.group_nack(*group, record)
         assert await client.group_dead_letters(*group) == [offset]
         await way_out(*group, offset)
         assert await client.group_dead_letters(*group) == []

@@ -10,6 +10,8 @@ set -euo pipefail
 here="$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)"
 binary="$1" python="$2" nodes="$3" preview="${4:+-$4}"
 [ "$nodes" -eq 1 ] || catalog=etcd
+# The retries before a fifth attempt would take over a minute.
+attempts=3
 target="${PUBLISHED:-$here/../../target/published}"
 cargo build --quiet --locked --ignore-rust-version --manifest-path "$here/rust$preview/Cargo.toml" \
     --target-dir "$target"

@@ -20,7 +20,7 @@ import textwrap
 import time
 from pathlib import Path
 
-from local import PATIENCE_S, ROOT, local, until
+from local import PATIENCE_S, ROOT, local, publish_keyed, until
 
 EVENTS, WIDE = "stream/t1/default/events", "stream/t1/default/sharded"
 SHARDS = 6
@@ -72,7 +72,7 @@ def skip_to(process, text):
 def publish(c, stream, first, count):
     """Publishes numbers, each of which is its own key, and returns them."""
     numbers = [str(number) for number in range(first, first + count)]
-    c.run(f"felix-uring publish {stream} --key-delimiter ,", "\n".join(numbers).encode())
+    c.run(publish_keyed(stream), "\n".join(numbers).encode())
     return numbers
 
 

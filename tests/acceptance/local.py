@@ -21,6 +21,11 @@ def until(holds, what):
         time.sleep(0.1)
 
 
+def publish_keyed(stream):
+    """The command that publishes each line of its input with the whole line as its key."""
+    return f"jq -Rc '{{key: ., payload: .}}' | felix-uring publish {stream} --from-json"
+
+
 class Local:
     def __init__(self, programs, work):
         self.work = Path(work)

@@ -328,6 +328,7 @@ def empty_full_cluster(blocks):
 def bring_back_dead_letters(blocks):
     find, read, redrive, discard = blocks
     set_up_cluster()
+    run_step("felix-uring cluster set stream/t1/default/events --group-retry-delays 0s --yes --wait")
     group = (*EVENTS, 0, "billing")
     with connect() as client:
 

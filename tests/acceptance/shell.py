@@ -14,7 +14,7 @@ import sys
 import time
 from pathlib import Path
 
-from local import PATIENCE_S, ROOT, local
+from local import PATIENCE_S, ROOT, local, publish_keyed
 
 EVENTS, SHARDED = "stream/t1/default/events", "stream/t1/default/sharded"
 LINES = int(sys.argv[2]) if sys.argv[2:] else 1_000_000
@@ -59,7 +59,8 @@ def positions(c):
     c.run(f"felix-uring group seek {EVENTS} g --to earliest --yes")
     c.run(f"felix-uring trim {EVENTS} --before {when} --yes")
     assert c.run(f"felix-uring consume {EVENTS} --group g") == b"b\nc\n"
-    assert c.run(f"felix-uring consume {EVENTS} --from 0", says="were trimmed") == b"b\nc\n"
+    assert c.run(f"felix-uring consume {EVENTS} --from 0", status=1, says="has deleted") == b""
+    assert c.run(f"felix-uring consume {EVENTS} --from {when}") == b"b\nc\n"
     assert c.run(f"felix-uring consume {EVENTS} --last 1") == b"c\n"
     soon = time.strftime("%FT%TZ", time.gmtime(time.time() + 2))
     assert c.run(f"felix-uring consume {EVENTS} --follow --until {soon}") == b"b\nc\n"
@@ -68,7 +69,7 @@ def positions(c):
 def many_shards(c):
     wide = "stream/t1/default/wide"
     c.run(f"felix-uring cluster create {wide} --shards 100 --routing jump_hash --yes --wait")
-    c.run(f"seq 2000 | felix-uring publish {wide} --key-delimiter ,")
+    c.run(f"seq 2000 | {publish_keyed(wide)}")
     for flags in ("", "--group g"):
         assert sorted(map(int, c.run(f"felix-uring consume {wide} {flags}").split())) == list(range(1, 2001))
     c.run(f"felix-uring trim {wide} --shard 0 --all --yes")

@@ -18,7 +18,7 @@ import urllib.request
 from pathlib import Path
 
 import jwt
-from local import PATIENCE_S, local, until
+from local import PATIENCE_S, local, publish_keyed, until
 
 EVENTS, WIDE = "stream/t1/default/events", "stream/t1/default/sharded"
 CACHE = "cache/t1/default/primary"
@@ -43,7 +43,7 @@ def fill(c, count, stream=EVENTS):
     """Leaves the numbers up to `count` in the stream, and a new group g before them."""
     c.run(f"felix-uring group delete {stream} g --yes || true")
     c.run(f"felix-uring trim {stream} --all --yes; felix-uring group seek {stream} g --to latest --yes")
-    c.run(f"felix-uring publish {stream} --key-delimiter ,", numbers(1, count))
+    c.run(publish_keyed(stream), numbers(1, count))
 
 
 def wait_readable(file):
@@ -300,7 +300,7 @@ def trimmed_group(c):
 def wide_group(c):
     fill(c, 1000, WIDE)
     member = c.start(f"exec felix-uring consume {WIDE} --group g --follow")
-    c.run(f"felix-uring publish {WIDE} --key-delimiter ,", numbers(1001, 2000))
+    c.run(publish_keyed(WIDE), numbers(1001, 2000))
     assert sorted(int(member.stdout.readline()) for _ in range(2000)) == list(range(1, 2001))
     stop(member)
 
@@ -346,7 +346,8 @@ def wrong_clock(c):
     # `faketime` fails if a killed process with the same pid has left its shared memory behind; its library does not.
     library = next(Path("/usr/lib").glob("*/faketime/libfaketime.so.1"))
     ahead = f"LD_PRELOAD={library} FAKETIME=+2h FAKETIME_DONT_FAKE_MONOTONIC=1"
-    assert c.run(f"{ahead} felix-uring consume {EVENTS} --from 1h") == numbers(1, 3)
+    assert c.run(f"{ahead} felix-uring consume {EVENTS} --until 1h") == b""
+    assert c.run(f"{ahead} felix-uring consume {EVENTS} --until 0s") == numbers(1, 3)
 
 
 def write_token(c, life_s):

@@ -7,7 +7,7 @@ tests/acceptance/shell_queue.py DIRECTORY_OF_THE_PROGRAMS [PART...]
 import json
 import sys
 
-from local import PATIENCE_S, local, until
+from local import PATIENCE_S, local, publish_keyed, until
 
 ORDERED = "--group-order shard"
 
@@ -16,7 +16,7 @@ def create(c, name, flags, count):
     """Returns the stream, which holds the numbers from 1 to `count`."""
     stream = f"stream/t1/default/{name}"
     c.run(f"felix-uring cluster create {stream} {flags} --yes --wait")
-    c.run(f"seq {count} | felix-uring publish {stream} --key-delimiter ,")
+    c.run(f"seq {count} | {publish_keyed(stream)}")
     return stream
 
 
@@ -75,7 +75,7 @@ def delays(c):
     change = f"felix-uring cluster set {stream} --group-retry-delays 0s,3s,1h --yes --wait >&2"
     job = f"[ $FELIX_RECORD_ATTEMPT != 1 ] || {change}; date +%s.%N; false"
     times = c.run(f"felix-uring consume {stream} --group g --exec '{job}'", status=1).split()
-    # Its own delay would be 1 s.
+    # The default delay would be 1 s.
     assert len(times) == 3 and float(times[2]) - float(times[1]) >= 3, times
 
 

@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 
 from first_week import next_line
-from local import PATIENCE_S, ROOT, local, until
+from local import PATIENCE_S, ROOT, local, publish_keyed, until
 
 JOBS, GROUP = "stream/t1/default/jobs", "billing"
 WORKERS = 8
@@ -103,7 +103,7 @@ def example(c, _):
 
     def check_jobs(first):
         missing = {str(number) for number in range(first, first + 100)}
-        c.run(f"felix-uring publish {JOBS} --key-delimiter ,", "\n".join(sorted(missing)).encode())
+        c.run(publish_keyed(JOBS), "\n".join(sorted(missing)).encode())
         while missing:
             missing.discard(next_line(worker).split()[-1])
 

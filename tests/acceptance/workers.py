@@ -7,7 +7,7 @@ import os
 import signal
 import time
 
-from local import PATIENCE_S, local, until
+from local import PATIENCE_S, local, publish_keyed, until
 
 JOBS = "stream/t1/default/jobs"
 WORKERS = 8
@@ -71,7 +71,7 @@ def hand_overs(cluster):
     (cluster.work / "busy").touch()
     (cluster.work / "started").touch()
     job = 'read -r job; echo $job >> started; while [ -e busy ]; do sleep 0.2; done'
-    cluster.run(f"felix-uring group seek {JOBS} long --to latest --yes; seq 4 | felix-uring publish {JOBS} --key-delimiter ,")
+    cluster.run(f"felix-uring group seek {JOBS} long --to latest --yes; seq 4 | {publish_keyed(JOBS)}")
     command = f"exec felix-uring consume {JOBS} --group long --follow --exec '{job}'"
     workers = [cluster.start(command) for _ in range(WORKERS)]
 
@@ -102,7 +102,7 @@ def main():
         cluster.up("--nodes 3 --catalog etcd -- --group-visibility-timeout-ms 10000")
         shape = f"--shards {options.shards} --replicas 3 --consistency quorum"
         cluster.run(f"felix-uring cluster create {JOBS} {shape} --yes --wait")
-        cluster.run(f"seq {options.jobs} | felix-uring publish {JOBS} --key-delimiter ,")
+        cluster.run(f"seq {options.jobs} | {publish_keyed(JOBS)}")
         assert Crew(cluster, "healthy", options).finish() == 0
 
         hand_overs(cluster)

@@ -6,8 +6,8 @@ use std::time::Duration;
 use felix_uring::ids::{Generation, NodeId, Offset};
 use felix_uring_protocol::machines::forward::{Forward, ForwardLimits, ForwardOp, Step};
 use felix_uring_protocol::machines::outcome::{
-    Appended, ForwardKind, IndeterminateCause, NotLeader, NotSentCause, Outcome, PeerCode,
-    PeerError, Refused, RetryClass, SendResult, Target, UnknownCause,
+    Appended, ForwardKind, NotLeader, NotSentCause, Outcome, PeerCode, PeerError, Refused,
+    RetryClass, SendResult, Target, UnknownCause,
 };
 use felix_uring_protocol::machines::MonoTime;
 use proptest::prelude::*;
@@ -94,10 +94,7 @@ fn every_row_of_the_retry_table() {
     let soon = MonoTime::from_micros(20_000);
     let late = MonoTime::from_micros(2_000_000);
     for op in ForwardOp::ALL {
-        let resendable = matches!(
-            op,
-            ForwardOp::CacheGet | ForwardOp::CacheDelete | ForwardOp::CounterGet
-        );
+        let resendable = matches!(op, ForwardOp::CacheGet | ForwardOp::CounterGet);
         let lost = match resendable {
             true => Row::RetrySameLater,
             false => Row::Indeterminate,
@@ -251,32 +248,6 @@ fn an_older_or_equal_route_changes_nothing_and_a_new_one_ends_the_wait() {
 }
 
 #[test]
-fn a_delete_that_may_have_been_applied_is_never_reported_as_refused() {
-    let (mut forward, step) = after(
-        ForwardOp::CacheDelete,
-        ForwardKind::Authorized,
-        SendResult::Unknown(UnknownCause::Disconnect),
-    );
-    let Step::WaitUntil(until) = step else {
-        panic!("{step:?}")
-    };
-    assert!(matches!(
-        forward.on_time::<R>(until, None),
-        Step::Send { .. }
-    ));
-    assert_eq!(
-        forward.on_result(
-            until,
-            ForwardKind::Authorized,
-            error(PeerCode::Unauthorized)
-        ),
-        Step::Finish(Outcome::Indeterminate(IndeterminateCause::Unknown(
-            UnknownCause::Disconnect
-        )))
-    );
-}
-
-#[test]
 fn a_read_may_be_refused_after_a_lost_answer() {
     let (mut forward, step) = after(
         ForwardOp::CacheGet,
@@ -420,7 +391,7 @@ fn check(op: ForwardOp, trace: &Trace) {
     };
     let first_doubt = trace.sends.iter().position(|(_, _, _, r)| doubtful(r));
     if let Some(first) = first_doubt {
-        if !op.is_resendable() {
+        if op.is_write() {
             assert_eq!(first + 1, trace.sends.len(), "FWD-2: sent again");
             assert!(trace.times_applied <= 1, "FWD-2: applied twice");
         }

@@ -155,22 +155,6 @@ fn assert_few(counts: &[(&str, u32)]) {
 }
 
 #[test]
-fn a_key_beside_a_shard_draws_one_warning() {
-    let brokers = start(1);
-    let both = json!({"shard": 1, "key": "ann", "payload": ""});
-    let path = brokers.cluster.dir().join("input");
-    fs::write(&path, format!("{{\"payload\": \"\"}}\n{both}\n{both}\n")).unwrap();
-    let addr = brokers.cluster.node(0).client_addr();
-    let mut command = shell(&brokers, addr, "publish --from-json");
-    let ran = run(command.stdin(fs::File::open(path).unwrap()), PATIENCE);
-    assert!(
-        ran.code() == 0 && ran.stderr.contains("line 2 has both"),
-        "{ran:?}"
-    );
-    assert_eq!(ran.stderr.matches("warning").count(), 1, "{ran:?}");
-}
-
-#[test]
 fn dumps_of_kcat_and_rpk_are_imported_with_a_warning_for_each_kind_of_loss() {
     let brokers = start(1);
     let lines = [

@@ -16,7 +16,7 @@ use crate::units::{parse_bytes, parse_duration};
     # Two brokers, everything forwarded, every answer checked\n  \
     felix-bench cache\n\n  \
     # A cluster that runs already: its own keys are deleted afterwards, counters (add) stay\n  \
-    felix-bench cache --addr a:5000,b:5000 --ca ca.pem --token \"$TOKEN\" --cache primary\n\n  \
+    felix-bench cache --addr a:5000,b:5000 --ca ca.pem --token \"$TOKEN\" --cache load\n\n  \
     # At the owner itself, reads only, all keys alike\n  \
     felix-bench cache --direct --mix get=100 --theta 0\n\n  \
     # What a key costs in memory, and how long a million of them take to recover\n  \

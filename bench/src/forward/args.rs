@@ -73,7 +73,7 @@ pub enum Verify {
     # A cluster that runs already, with the variables of the shell commands; Ctrl-C ends and reports\n  \
     felix-bench forward stream/t1/default/load --rate 50k --rounds 1 --duration 8h --json run.json\n\n  \
     # The same with flags, and with the brokers' own figures\n  \
-    felix-bench forward --addr a:5000,b:5000 --admin a:5002,b:5002 --ca ca.pem --token \"$TOKEN\" --stream events\n\n\
+    felix-bench forward --addr a:5000,b:5000 --admin a:5002,b:5002 --ca ca.pem --token \"$TOKEN\" --stream load\n\n\
     --in-flight counts unanswered batches of one connection: 16 connections with --in-flight 1 have\n\
     16 outstanding in all, 8 with --in-flight 64 have 512. Exit status 0 means that everything\n\
     acknowledged was found once, unchanged and in order; 5 that it was not; 1 that not all of it\n\
@@ -177,8 +177,13 @@ pub struct ForwardArgs {
     /// Namespace of the stream
     #[arg(long, default_value = "default", value_name = "NAME")]
     pub namespace: String,
-    /// Stream of the running cluster
-    #[arg(long, default_value = "events", value_name = "NAME")]
+    /// Stream of the running cluster; required with --addr
+    #[arg(
+        long,
+        default_value = "events",
+        hide_default_value = true,
+        value_name = "NAME"
+    )]
     pub stream: String,
     /// Name in the running brokers' certificates; beside a full NAME the default is each broker's host
     #[arg(long, default_value = "localhost", value_name = "NAME")]

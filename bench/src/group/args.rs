@@ -20,7 +20,7 @@ pub(super) const PUBLISH_BYTES: u64 = 256 << 10;
     # Three replicas, with acknowledgements that are stored within a second\n  \
     felix-bench group --replicas 3 --ack quorum -- --group-deferred-acks\n\n  \
     # A cluster that runs already; the records stay in the stream, the group is deleted\n  \
-    felix-bench group --addr a:5000 --ca ca.pem --token \"$TOKEN\" --stream scratch\n\n\
+    felix-bench group --addr a:5000 --ca ca.pem --token \"$TOKEN\" --stream load\n\n\
     A worker polls, acknowledges each record, and polls again when all have been answered.\n\
     The exit status is that of damaged data if a record was never finished or came back changed.\n\
     With --addr the token needs stream.publish, stream.subscribe and group.manage.")]

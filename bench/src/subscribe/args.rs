@@ -18,7 +18,7 @@ const MAX_BATCH_BYTES: u64 = 8 << 20;
     # One publisher, ten subscribers, every delivery checked, beside a bare fan-out\n  \
     felix-bench subscribe\n\n  \
     # A cluster that runs already\n  \
-    felix-bench subscribe --addr a:5000,b:5000 --ca ca.pem --token \"$TOKEN\" --stream events\n\n  \
+    felix-bench subscribe --addr a:5000,b:5000 --ca ca.pem --token \"$TOKEN\" --stream load\n\n  \
     # A hundred\n  \
     felix-bench subscribe --subscribers 100 --rounds 3\n\n  \
     # What idle connections and subscriptions cost in memory\n  \

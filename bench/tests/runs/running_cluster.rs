@@ -39,7 +39,7 @@ fn a_protected_admin_port_is_asked_with_its_token_and_ca() {
     );
     node.start().and_then(|()| node.wait_ready()).unwrap();
     let mut line = format!(
-        "forward --direct --addr {} --ca {ca} --token {token} --admin localhost:{} --rate 100 --batch 1 --rounds 1 \
+        "forward --direct --stream events --addr {} --ca {ca} --token {token} --admin localhost:{} --rate 100 --batch 1 --rounds 1 \
          --warmup 0 --duration 2s",
         node.client_addr(),
         node.admin_addr().port()
@@ -56,7 +56,7 @@ fn a_protected_admin_port_is_asked_with_its_token_and_ca() {
 }
 
 #[test]
-fn a_narrow_link_to_the_brokers_is_seen_and_an_unnamed_stream_is_warned_of() {
+fn a_narrow_link_to_the_brokers_is_seen() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let cluster = Cluster::start(&cluster_spec(dir.path(), 1)).unwrap();
     let relay = UdpRelay::start(cluster.node(0).client_addr(), 7);
@@ -66,7 +66,7 @@ fn a_narrow_link_to_the_brokers_is_seen_and_an_unnamed_stream_is_warned_of() {
     });
     let json = dir.path().join("run.json");
     let (status, said) = outcome(&format!(
-        "forward --mixed --addr {} --ca {} --token {} --connections 1 --batch 8 --verify none --rounds 1 \
+        "forward --mixed --stream events --addr {} --ca {} --token {} --connections 1 --batch 8 --verify none --rounds 1 \
          --warmup 0 --duration 4s --json {}",
         relay.addr(),
         cluster.ca().display(),
@@ -77,10 +77,6 @@ fn a_narrow_link_to_the_brokers_is_seen_and_an_unnamed_stream_is_warned_of() {
     let report: Value = serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap();
     let congested = report["bottleneck"]["load_congested"].as_f64();
     assert!(congested > Some(0.0), "{said}");
-    assert!(
-        said.contains("no stream is named, so the load's records go to stream/t1/default/events"),
-        "{said}"
-    );
 }
 
 /// The replicated shards that the first broker leads and has opened.
@@ -191,7 +187,7 @@ fn a_running_cluster_is_reported_as_it_is() {
     // Two runs share the cluster. Neither may mistake the other's records, keys or counters for its own.
     for command in [
         format!("subscribe {publish} --subscribers 2 --lone-duration 100ms"),
-        format!("cache {common} --keys 32 --in-flight 4"),
+        format!("cache {common} --cache primary --keys 32 --in-flight 4"),
     ] {
         let run = || {
             let report = command_to_json(&format!("{command} --addr {other} --addr {owner}"));

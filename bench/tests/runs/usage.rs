@@ -7,7 +7,7 @@ fn mistakes_end_before_anything_starts() {
     let wrong = bench(&["forward", "--payload-bytes", "3"]);
     assert_eq!(wrong.status.code(), Some(2), "{}", text(&wrong));
     assert!(text(&wrong).contains("at least 28"), "{}", text(&wrong));
-    let line = "forward --addr 127.0.0.1:9 --ca /nonexistent --token x";
+    let line = "forward --addr 127.0.0.1:9 --ca /nonexistent --token x --stream load";
     let none = bench(&line.split_whitespace().collect::<Vec<_>>());
     assert_eq!(none.status.code(), Some(1), "{}", text(&none));
     assert!(text(&none).contains("CA file"), "{}", text(&none));
@@ -40,6 +40,19 @@ fn what_cannot_work_or_has_no_effect_is_said_before_the_run() {
         assert!(
             status == Some(code) && text.contains(said),
             "{line}: {status:?} {text}"
+        );
+    }
+}
+
+#[test]
+fn a_load_on_a_running_cluster_needs_the_name_of_its_stream_or_cache() {
+    for command in ["forward", "sweep", "subscribe", "group", "cache"] {
+        let (status, said) = outcome(&format!(
+            "{command} --addr 127.0.0.1:9 --ca /nonexistent --token x --tenant t2"
+        ));
+        assert!(
+            status == Some(2) && said.contains("/t2/default/load"),
+            "{command}: {said}"
         );
     }
 }

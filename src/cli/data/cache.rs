@@ -96,9 +96,9 @@ impl Cache {
                 let Blob(value) = found.value.ok_or_else(|| {
                     CommandError::failed(format!("{} has no key {:?}", client.name, found.key))
                 })?;
-                match Format::of(false) {
+                match Format::plain() {
                     Format::Escaped => writeln!(out, "{}", escaped(&value)),
-                    Format::Raw | Format::Json => out.write_all(&value),
+                    Format::Raw | Format::Json(_) => out.write_all(&value),
                 }
                 .map_err(output_error)
             }

@@ -17,7 +17,8 @@ pub(super) const HELP: &str = "Examples:\n  \
     felix-uring consume stream/t1/default/events --from 2026-01-31T12:00:00Z --until 15m --json\n  \
     felix-uring consume stream/t1/default/events --group billing --count 10\n  \
     felix-uring consume stream/t1/default/events --group billing --follow --exec ./bill.sh\n\n\
-    A POSITION is earliest, latest, an offset, a time with its zone, or an age such as 15m.";
+    A POSITION is earliest, latest, an offset, a time with its zone, or an age such as 15m.\n\
+    The command fails if retention or a trim has deleted records from its position on.";
 
 #[derive(Debug, Args)]
 pub(crate) struct Consume {
@@ -54,7 +55,7 @@ pub(crate) struct Consume {
     /// Wait for new records at the end
     #[arg(long, short)]
     pub(super) follow: bool,
-    /// Print one JSON object a record: shard, offset, time, and payload or payload_base64
+    /// Print one JSON object a record: shard, shards, offset, time, and payload or payload_base64
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]

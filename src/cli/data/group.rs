@@ -15,6 +15,7 @@ use serde_json::{json, Value};
 use super::client::{each, lookup_error};
 use super::clock::PositionOrAge;
 use super::letters::{Change, Chosen};
+use super::position::Position;
 use super::target::{Consent, Output, Target};
 use super::worker::ask_defaults;
 use super::{CommandError, Result};
@@ -41,7 +42,7 @@ pub(crate) enum Group {
     /// Move a group, or create it at a position
     #[command(after_help = HELP)]
     Seek {
-        /// earliest, latest, an offset, a time with its zone, or an age such as 15m
+        /// earliest, latest, an offset, a time with its zone, or an age such as 15m. Fails if records from there on are deleted
         #[arg(long, value_name = "POSITION")]
         to: PositionOrAge,
         #[command(flatten)]
@@ -296,11 +297,11 @@ impl Named {
 
     async fn seek(&self, client: &Client, to: PositionOrAge, consent: &Consent) -> Result<Output> {
         let shards = client.shards(self.target.shard)?;
-        let to = to.dated(client, shards.start).await?.position;
-        to.check_shards(&shards)?;
+        let position = to.dated(client, shards.start).await?.position;
+        position.check_shards(&shards)?;
         let moves = each(shards, async |shard| {
             let bounds = client.bounds(shard).await?;
-            let to = to.locate(client, shard, &bounds).await?.max(bounds.start);
+            let to = position.replay_from(client, shard, &bounds).await?;
             Ok((
                 shard,
                 describe(client, shard, &self.group).await?.committed,
@@ -319,7 +320,13 @@ impl Named {
                 .map(|(shard, from, to)| json!({ "shard": shard, "from": from, "to": to })),
         );
         let seek = each(moves, async |(shard, _, to)| {
-            let (group, start) = (self.group.clone(), StartAt::Offset(to));
+            let group = self.group.clone();
+            // Retention may have moved the start while the operator read the plan.
+            let start = if position == Position::Earliest {
+                StartAt::Earliest
+            } else {
+                StartAt::Offset(to)
+            };
             let request = request!(
                 client,
                 GroupSeek {

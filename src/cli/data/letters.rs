@@ -89,6 +89,7 @@ impl Named {
     /// Prints each dead letter as its record arrives, since all together may not fit into memory.
     pub(super) async fn print_letters(&self, client: &Client, out: &mut dyn Write) -> Result<()> {
         let letters = self.letters(client).await?;
+        let format = Format::of(client, self.target.json).await?;
         let offset_width = letters.iter().map(|it| it.1.to_string().len()).max();
         let offset_width = offset_width.unwrap_or(0).max("OFFSET".len());
         let mut print = |line: &[u8]| {
@@ -103,7 +104,11 @@ impl Named {
         let mut contents = stream::iter(letters).map(read).buffered(PARALLEL_READS);
         while let Some(((shard, offset), content)) = contents.try_next().await? {
             if self.target.json {
-                print(&content.json_line(shard, offset).map_err(output_error)?)?;
+                print(
+                    &content
+                        .json_line(format, shard, offset)
+                        .map_err(output_error)?,
+                )?;
             } else {
                 let text = content.text();
                 print(format!("{shard:<5}  {offset:<offset_width$}  {text}\n").as_bytes())?;
@@ -150,7 +155,7 @@ impl Content {
         }
     }
 
-    fn json_line(self, shard: u32, offset: u64) -> std::io::Result<Vec<u8>> {
+    fn json_line(self, format: Format, shard: u32, offset: u64) -> std::io::Result<Vec<u8>> {
         let mut line = Vec::new();
         match self {
             Self::Record(record) => {
@@ -160,7 +165,7 @@ impl Content {
                     time_us: record.timestamp_micros,
                     payload: record.payload.0,
                 };
-                Format::Json.write_line(&mut line, &record)?;
+                format.write_line(&mut line, &record)?;
             }
             Self::Missing(why) => {
                 let fields = json!({ "shard": shard, "offset": offset, "missing": why });

@@ -7,9 +7,10 @@ use std::ops::Range;
 use bytes::Bytes;
 use felix_uring_protocol::limits::MAX_RECORD_BYTES;
 use felix_uring_protocol::wire::internal::Payloads;
-use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
+use felix_uring_protocol::wire::routing::shard_for_key;
 
-use super::print::{parse_json, Destination, Dropped, Line};
+use super::import::{parse_json, without_byte_order_mark, Destination, Dropped, Line};
+use super::layout::Layout;
 
 /// The most that one read takes, and so about the size of a batch.
 pub(super) const READ_BYTES: usize = 256 << 10;
@@ -27,7 +28,7 @@ pub(super) enum Keys {
 }
 
 impl Keys {
-    pub(super) fn of_shards(shards: u32, routing: Routing) -> Self {
+    pub(super) fn of_shards(Layout { shards, routing }: Layout) -> Self {
         let mut keys = BTreeMap::new();
         while keys.len() < shards as usize {
             let key: [u8; 8] = rand::random();
@@ -49,8 +50,7 @@ pub(super) struct Batch {
 pub(super) struct Splitter {
     pub keys: Keys,
     pub is_json: bool,
-    pub shards: u32,
-    pub routing: Routing,
+    pub layout: Layout,
     pub lines_done: u64,
     /// Each warning is printed once.
     pub warned_of: Vec<Dropped>,
@@ -77,6 +77,21 @@ pub(super) fn read_whole(input: impl Read) -> Result<Vec<u8>, String> {
         )),
         Err(error) => Err(format!("cannot be read: {error}")),
     }
+}
+
+/// An error continues "line 7".
+fn key_before<'a>(delimiter: &[u8], line: &'a [u8]) -> Result<&'a [u8], String> {
+    let line = without_byte_order_mark(line);
+    if let Some(end) = memchr::memmem::find(line, delimiter) {
+        return Ok(&line[..end]);
+    }
+    let remedy = if line.trim_ascii().is_empty() {
+        "remove blank lines"
+    } else {
+        "correct the line or --key-delimiter"
+    };
+    let delimiter = String::from_utf8_lossy(delimiter);
+    Err(format!("lacks the key delimiter {delimiter:?}; {remedy}"))
 }
 
 impl Splitter {
@@ -127,12 +142,9 @@ impl Splitter {
             } else {
                 &buffer[start..end]
             };
-            // A line that may be refused comes first in its read, so that all before it are published.
-            if start > 0 && line.len() > MAX_KEY_BYTES {
-                break;
-            }
             match self.decode(line) {
                 Ok(line) => lines.push(line),
+                // A refused line comes again as the first of the next read, so that all before it are published.
                 Err(_) if start > 0 => break,
                 Err(why) => return Err(why),
             }
@@ -150,47 +162,86 @@ impl Splitter {
 
     /// `None` for a blank line of JSON. An error names the first line that is not sorted yet.
     fn decode<'a>(&self, line: &'a [u8]) -> Result<Option<Line<'a>>, String> {
-        if !self.is_json {
-            return Ok(Some(Line {
-                payload: line.into(),
-                destination: Destination::Shard(0),
-                dropped: Vec::new(),
-            }));
-        }
         let number = self.lines_done + 1;
-        let parsed = parse_json(line)
-            .map_err(|why| format!("line {number} is not a record of `consume --json`: {why}"))?;
-        if (parsed.as_ref()).is_some_and(|line| line.payload.len() > MAX_RECORD_BYTES as usize) {
-            return Err(format!(
-                "line {number} is longer than the {MAX_RECORD_BYTES} bytes of a record"
-            ));
-        }
-        Ok(parsed)
+        self.check(line)
+            .map_err(|why| format!("line {number} {why}"))
     }
 
-    fn key_of<'a>(&'a self, record: &'a Line) -> Option<&'a [u8]> {
-        let line = &*record.payload;
-        match &self.keys {
-            Keys::OfShards(keys) => Some(match &record.destination {
-                Destination::Shard(shard) => &keys[*shard as usize % keys.len()],
-                Destination::Key(key) => key,
-            }),
-            Keys::Fixed(key) => key.as_deref(),
-            Keys::Before(delimiter) => Some(
-                match line.windows(delimiter.len()).position(|it| it == delimiter) {
-                    Some(end) => &line[..end],
-                    None => line.strip_suffix(b"\r").unwrap_or(line),
-                },
-            ),
+    /// Parses a line, and refuses it unless it can be routed. An error continues "line 7".
+    fn check<'a>(&self, line: &'a [u8]) -> Result<Option<Line<'a>>, String> {
+        let is_text = self.is_json || matches!(self.keys, Keys::Before(_));
+        let is_utf16 = matches!(line, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+        if is_text && is_utf16 && self.lines_done == 0 {
+            return Err(
+                "begins as UTF-16 text does; convert it with `iconv -f UTF-16 -t UTF-8`".into(),
+            );
         }
+        let record = if self.is_json {
+            let Some(record) = parse_json(line)? else {
+                return Ok(None);
+            };
+            record
+        } else {
+            Line {
+                payload: line.into(),
+                destination: Destination::Partition(0),
+                dropped: Vec::new(),
+            }
+        };
+        if record.payload.len() > MAX_RECORD_BYTES as usize {
+            return Err(format!(
+                "is longer than the {MAX_RECORD_BYTES} bytes of a record"
+            ));
+        }
+        if self
+            .key_of(&record)?
+            .is_some_and(|key| key.len() > MAX_KEY_BYTES)
+        {
+            return Err(format!(
+                "has a key that is longer than {MAX_KEY_BYTES} bytes"
+            ));
+        }
+        Ok(Some(record))
+    }
+
+    /// An error continues "line 7".
+    fn key_of<'a>(&'a self, record: &'a Line) -> Result<Option<&'a [u8]>, String> {
+        Ok(match &self.keys {
+            Keys::Fixed(key) => key.as_deref().map(without_byte_order_mark),
+            Keys::Before(delimiter) => Some(key_before(delimiter, &record.payload)?),
+            Keys::OfShards(keys) => Some(match &record.destination {
+                Destination::Key(key) => key,
+                Destination::Partition(partition) => &keys[*partition as usize % keys.len()],
+                Destination::Shard { shard, source } => {
+                    self.refuse_split(*shard, *source)?;
+                    &keys[*shard as usize % keys.len()]
+                }
+            }),
+        })
+    }
+
+    /// Fails if a record from `shard` of another stream may land apart from later records with its key.
+    fn refuse_split(&self, shard: u32, source: Option<Layout>) -> Result<(), String> {
+        let target = self.layout;
+        let origin = match source {
+            Some(source) if !target.keeps_keys_of(source) => {
+                format!("a stream with {source}, and this one has {target}")
+            }
+            None if shard >= target.shards && target.shards > 1 => {
+                format!("shard {shard}, and this stream has {target}")
+            }
+            Some(_) | None => return Ok(()),
+        };
+        Err(format!(
+            "comes from {origin}, so the copy would split keys: new records of a key would go to another shard than \
+             its copies. Use --key-delimiter, or give each line a `key` field, as with \
+             `jq -c '.key = (.payload | fromjson.id)'`. If the records have no keys, use `jq -c '.partition = .shard | del(.shard)'`"
+        ))
     }
 
     fn warn_of_dropped(&mut self, number: u64, line: &Line) {
         for dropped in &line.dropped {
-            // With a key from a flag, the line's `shard` is ignored too.
-            let is_moot =
-                *dropped == Dropped::KeyBesideShard && !matches!(self.keys, Keys::OfShards(_));
-            if !is_moot && !self.warned_of.contains(dropped) {
+            if !self.warned_of.contains(dropped) {
                 self.warned_of.push(*dropped);
                 eprintln!("warning: line {number} {}", dropped.warning());
             }
@@ -208,13 +259,8 @@ impl Splitter {
         let mut by_shard = BTreeMap::new();
         for (number, record) in (self.lines_done + 1..).zip(records) {
             let Some(record) = record else { continue };
-            let key = self.key_of(record);
-            if key.is_some_and(|it| it.len() > MAX_KEY_BYTES) {
-                return Err(format!(
-                    "the key of line {number} is longer than {MAX_KEY_BYTES} bytes"
-                ));
-            }
-            let shard = shard_for_key(key, self.shards, self.routing);
+            let key = self.key_of(record)?;
+            let shard = shard_for_key(key, self.layout.shards, self.layout.routing);
             let (_, records, lines) =
                 by_shard
                     .entry(shard)
@@ -240,18 +286,21 @@ impl Splitter {
 
 #[cfg(test)]
 mod tests {
+    use felix_uring_protocol::wire::routing::Routing;
     use proptest::prelude::*;
 
     use super::*;
 
     /// The number, shard and payload of each record in JSON lines, of which a read gets `capacity` bytes.
     fn read_json(text: &str, capacity: usize) -> Result<Vec<(u64, u32, String)>, String> {
-        let (shards, routing) = (4, Routing::Modulo);
+        let layout = Layout {
+            shards: 4,
+            routing: Routing::Modulo,
+        };
         let mut splitter = Splitter {
-            keys: Keys::of_shards(shards, routing),
+            keys: Keys::of_shards(layout),
             is_json: true,
-            shards,
-            routing,
+            layout,
             lines_done: 0,
             warned_of: Vec::new(),
         };
@@ -296,15 +345,18 @@ mod tests {
             shard_of(r#"{"partition":6,"key":null,"payload":""}"#),
             Ok(2)
         );
-        assert_eq!(shard_of(r#"{"shard":3,"key":"ann","payload":""}"#), Ok(3));
+        assert_eq!(
+            shard_of(r#"{"shard":3,"key":"ann","payload":""}"#),
+            of_key("ann")
+        );
         assert!(shard_of(r#"{"key":{"id":1},"payload":""}"#).is_err());
     }
 
     proptest! {
         #[test]
-        fn every_line_keeps_its_number_and_shard_however_reads_cut_it(text in "[ab,\r\n]{0,60}", capacity in 1..20usize) {
+        fn every_line_keeps_its_number_and_shard_however_reads_cut_it(text in "([ab]{0,3},[ab,\r]{0,4}\n){0,9}(a,b?)?", capacity in 1..20usize) {
             let (shards, routing) = (3, Routing::Modulo);
-            let mut splitter = Splitter { keys: Keys::Before(b",".into()), is_json: false, shards, routing, lines_done: 0, warned_of: Vec::new() };
+            let mut splitter = Splitter { keys: Keys::Before(b",".into()), is_json: false, layout: Layout { shards, routing }, lines_done: 0, warned_of: Vec::new() };
             let mut input = std::io::BufReader::with_capacity(capacity, text.as_bytes());
             let mut found = Vec::new();
             while let batches @ [_, ..] = &splitter.read(&mut input).unwrap()[..] {
@@ -316,7 +368,7 @@ mod tests {
             }
             found.sort();
             let expected = (1..).zip(text.split_terminator('\n')).map(|(number, line)| {
-                let key = line.strip_suffix('\r').unwrap_or(line).split(',').next();
+                let key = line.split(',').next();
                 (number, shard_for_key(key.map(str::as_bytes), shards, routing), line.into())
             });
             prop_assert_eq!(found, Vec::from_iter(expected));

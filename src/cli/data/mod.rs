@@ -5,6 +5,8 @@ mod client;
 mod clock;
 mod consume;
 mod group;
+mod import;
+mod layout;
 mod letters;
 mod lines;
 mod position;

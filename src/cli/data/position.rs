@@ -3,11 +3,13 @@
 use std::ops::Range;
 use std::str::FromStr;
 
-use felix_uring_client::{request, Client};
-use felix_uring_protocol::wire::client::messages::{OffsetForTime, OffsetValue};
+use felix_uring_client::{request, Client, Fault};
+use felix_uring_protocol::catalog::etcd::removal::OFFSET_STEP;
+use felix_uring_protocol::wire::client::messages::{OffsetForTime, OffsetValue, StreamRecords};
 use time::format_description::well_known::Rfc3339;
 use time::OffsetDateTime;
 
+use super::print::format_time_us;
 use super::{CommandError, Result};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,4 +97,73 @@ impl Position {
             ))),
         }
     }
+
+    /// [`Self::locate`] for a position from which records are to be read. Fails if some of them may be deleted.
+    pub(super) async fn replay_from(
+        self,
+        client: &Client,
+        shard: u32,
+        bounds: &Range<u64>,
+    ) -> Result<u64> {
+        let offset = self.locate(client, shard, bounds).await?;
+        match self {
+            Self::Offset(0) if !has_deleted_below(bounds.start) => Ok(bounds.start),
+            Self::Offset(_) if offset < bounds.start => {
+                Err(deleted_offsets(client, shard, offset..bounds.start))
+            }
+            Self::Time(at_us) => check_time(client, shard, at_us, offset).await,
+            Self::Earliest | Self::Latest | Self::Offset(_) => Ok(offset),
+        }
+    }
+}
+
+/// A stream that is restored or created again begins at a multiple of [`OFFSET_STEP`], without having lost anything.
+fn has_deleted_below(start: u64) -> bool {
+    !start.is_multiple_of(OFFSET_STEP)
+}
+
+/// The error for a reader that needs `offsets`, where the shard begins at their end.
+pub(super) fn deleted_offsets(client: &Client, shard: u32, offsets: Range<u64>) -> CommandError {
+    let Range { start, end } = offsets;
+    let cause = if start / OFFSET_STEP == end / OFFSET_STEP {
+        format!(
+            "retention or a trim has deleted the offsets {start} to {}",
+            end - 1
+        )
+    } else {
+        format!("offset {start} is from before the stream was restored or created again")
+    };
+    CommandError::failed(format!(
+        "{cause}: shard {shard} of {} now begins at offset {end}; give that offset, or earliest, for what is left",
+        client.name
+    ))
+}
+
+/// Fails unless the shard has all its records from `at_us` on. `found` is where a search for that time has ended.
+async fn check_time(client: &Client, shard: u32, at_us: u64, found: u64) -> Result<u64> {
+    // Asked after the search, because retention may have moved the start during it.
+    let start = client.log_start(shard).await?;
+    let keeps_older_record = found > start.offset;
+    if keeps_older_record || !has_deleted_below(start.offset) {
+        return Ok(found.max(start.offset));
+    }
+    let first = client.read_request(shard, start.offset..u64::MAX, 1);
+    let first_us = match client.call::<StreamRecords>(shard, &first).await {
+        Err(Fault::OutOfRange(_)) => None,
+        page => page?.records.first().map(|record| record.timestamp_micros),
+    };
+    let complete_from_us = start.complete_from_micros.min(first_us.unwrap_or(u64::MAX));
+    if at_us >= complete_from_us {
+        return Ok(start.offset);
+    }
+    let since =
+        format_time_us(complete_from_us).map(|time| format!(", and has every record since {time}"));
+    Err(CommandError::failed(format!(
+        "retention or a trim has deleted records that may be newer than {}: shard {shard} of {} now begins at offset {}{}; \
+         give a later time, or earliest, for what is left",
+        format_time_us(at_us).unwrap_or_default(),
+        client.name,
+        start.offset,
+        since.unwrap_or_default(),
+    )))
 }

@@ -10,14 +10,13 @@ use std::path::PathBuf;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::Args;
-use felix_uring_client::{request, Client};
-use felix_uring_protocol::wire::client::messages::{StreamShards, StreamShardsView};
-use felix_uring_protocol::wire::routing::Routing;
+use felix_uring_client::Client;
 use futures_util::future::{join, join_all};
 use serde_json::json;
 use tokio::sync::{mpsc, Semaphore};
 
 use super::client::ClientArgs;
+use super::layout::Layout;
 use super::lines::{add_lines, read_whole, Batch, Keys, Splitter, READ_BYTES};
 use super::producer::{Producer, Queued};
 use super::{signals, stream_name, CommandError, Name, Result};
@@ -47,10 +46,10 @@ pub(crate) struct Publish {
     /// The key of all records, which selects their shard
     #[arg(long)]
     key: Option<OsString>,
-    /// Each line's key is what stands before this text (\t is a tab), or else the whole line. The record keeps it
+    /// Each line's key is what stands before this text (\t is a tab), which every line must have. The record keeps its key
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["key", "file"], value_parser = NonEmptyStringValueParser::new())]
     key_delimiter: Option<String>,
-    /// Read lines as `consume --json` prints them. Without a key flag, each record goes by its shard, key or partition
+    /// Read lines as `consume --json` prints them. Without a key flag, each record goes by its key, shard or partition
     #[arg(long, conflicts_with = "file")]
     from_json: bool,
     /// Print the result as one JSON object
@@ -70,23 +69,9 @@ impl Publish {
     }
 
     async fn publish(&self, client: &Client, out: &mut dyn Write) -> Result<()> {
-        let width: StreamShardsView = client
-            .call(
-                0,
-                &request!(
-                    client,
-                    StreamShards {
-                        stream,
-                        request_id: 0
-                    }
-                ),
-            )
-            .await?;
-        let shards = client.shards(None)?;
-        let input = self.start_reading(
-            shards.end,
-            width.routing.map_or(Routing::Modulo, Routing::from),
-        )?;
+        let layout = Layout::of(client).await?;
+        let shards = 0..layout.shards;
+        let input = self.start_reading(layout)?;
         let (stop, mut stops) = mpsc::channel(1);
         let interrupt = stop.clone();
         // A signal ends only the input, so that the result is still reported.
@@ -143,17 +128,16 @@ impl Publish {
         }
     }
 
-    fn start_reading(&self, shards: u32, routing: Routing) -> Result<Input> {
+    fn start_reading(&self, layout: Layout) -> Result<Input> {
         let keys = match &self.key_delimiter {
             Some(delimiter) => Keys::Before(delimiter.replace("\\t", "\t").into()),
-            None if self.from_json && self.key.is_none() => Keys::of_shards(shards, routing),
+            None if self.from_json && self.key.is_none() => Keys::of_shards(layout),
             None => Keys::Fixed(self.key.clone().map(OsString::into_vec)),
         };
         let mut splitter = Splitter {
             keys,
             is_json: self.from_json,
-            shards,
-            routing,
+            layout,
             lines_done: 0,
             warned_of: Vec::new(),
         };

@@ -1,4 +1,4 @@
-//! `consume` without a group: prints from subscriptions or single pages, and warns wherever it may have missed records.
+//! `consume` without a group: prints from subscriptions or single pages, and fails if records that it was asked for are deleted.
 
 use std::cell::RefCell;
 use std::io::Write;
@@ -14,7 +14,7 @@ use futures_util::{stream, TryStreamExt};
 use super::client::each;
 use super::clock::Dated;
 use super::consume::Consume;
-use super::position::Position;
+use super::position::{deleted_offsets, Position};
 use super::print::{Format, Record};
 use super::{CommandError, Exit, Result};
 use crate::exit::output_error;
@@ -36,6 +36,8 @@ struct Cursor {
     /// Where the shard ended when the command began.
     stored_end: u64,
     previous: Option<Previous>,
+    /// Nothing is read yet, and the command asks only for what the shard still has.
+    may_start_later: bool,
     /// A `--from` and an `--until` that are still to come, so that their offsets are not known.
     from_us: Option<u64>,
     until_us: Option<u64>,
@@ -110,7 +112,7 @@ pub(super) async fn run(args: &Consume, client: &Client, out: &mut dyn Write) ->
     }
     let printer = RefCell::new(Printer {
         out,
-        format: Format::of(args.json),
+        format: Format::of(client, args.json).await?,
         text: Vec::new(),
         left: args.count.unwrap_or(u64::MAX),
     });
@@ -159,7 +161,7 @@ impl Reader<'_> {
                     .start_of_last(shard, bounds.start..stored_end, count)
                     .await?
             }
-            None => self.from.locate(client, shard, &bounds).await?,
+            None => self.from.replay_from(client, shard, &bounds).await?,
         };
         let offsets = start..if args.follow { end } else { stored_end };
         let from_us = match self.from {
@@ -171,6 +173,7 @@ impl Reader<'_> {
             offsets,
             stored_end: bounds.end,
             previous: self.previous(shard, bounds.start..start).await?,
+            may_start_later: self.from == Position::Earliest,
             from_us,
             until_us,
         })
@@ -247,11 +250,12 @@ impl Reader<'_> {
             match self.client.at_leader(shard, subscribe).await {
                 Ok(Ending::Complete) => break,
                 Err(Fault::OutOfRange(range)) if range.available > range.requested => {
-                    let last = range.available - 1;
-                    tracing::warn!(
-                        "shard {shard}: the offsets {} to {last} were trimmed",
-                        range.requested
-                    );
+                    // Records that were published after the command began are owed to it.
+                    let skips_new = cursor.offsets.end.min(range.available) > cursor.stored_end;
+                    if !cursor.may_start_later || skips_new {
+                        let deleted = range.requested..range.available;
+                        return Err(deleted_offsets(self.client, shard, deleted));
+                    }
                     cursor.offsets.start = range.available;
                     cursor.previous = None;
                 }
@@ -376,6 +380,7 @@ impl Reader<'_> {
             cursor.offsets.end = first + late as u64;
         }
         cursor.offsets.start = first + times.len() as u64;
+        cursor.may_start_later = false;
         if let Some(&time_us) = times.last() {
             let offset = cursor.offsets.start - 1;
             cursor.previous = Some(Previous { offset, time_us });

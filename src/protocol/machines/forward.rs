@@ -5,8 +5,7 @@
 //!
 //! Invariants:
 //! * FWD-1: exactly one [`Step::Finish`] per request, and nothing after it.
-//! * FWD-2: after an attempt that may have been applied, a publish, a put or an add is never sent
-//!   again, and no later answer turns it into "not applied".
+//! * FWD-2: after an attempt that may have been applied, a write is never sent again, and its outcome is unknown.
 //! * FWD-3: at most [`ForwardLimits::max_attempts`] attempts, none begun later than `span` plus the used part of
 //!   `hold_allowance`. Attempts made while waiting for a failover do not count.
 //! * FWD-4: a redirect is not followed if the request was already sent to that broker at that generation.
@@ -44,15 +43,8 @@ impl ForwardOp {
         Self::CounterGet,
     ];
 
-    /// Whether the operation is idempotent, and so may be resent after a lost answer.
-    pub const fn is_resendable(self) -> bool {
-        match self {
-            Self::CacheGet | Self::CacheDelete | Self::CounterGet => true,
-            Self::Publish | Self::CachePut | Self::CounterAdd => false,
-        }
-    }
-
-    /// Whether the operation changes stored data.
+    /// Whether the operation changes stored data. A write is never resent after a lost answer: even a delete would
+    /// remove what another client has put in between.
     pub const fn is_write(self) -> bool {
         match self {
             Self::Publish | Self::CachePut | Self::CacheDelete | Self::CounterAdd => true,
@@ -183,12 +175,6 @@ impl Forward {
     /// Attempts begun so far.
     pub fn attempts(&self) -> u8 {
         self.attempts
-    }
-
-    /// Why an earlier attempt of a write got no answer, if one did. The write may then have been applied (FWD-2).
-    #[doc(hidden)]
-    pub fn write_in_doubt(&self) -> Option<UnknownCause> {
-        self.doubt.filter(|_| self.op.is_write())
     }
 
     /// Whether no attempt is in flight, and a further one is planned.
@@ -352,10 +338,10 @@ impl Forward {
     fn after_unknown<R>(&mut self, now: MonoTime, cause: UnknownCause) -> Step<R> {
         self.doubt = Some(cause);
         self.last = None;
-        if self.op.is_resendable() {
-            self.wait(now, now)
-        } else {
+        if self.op.is_write() {
             self.abandon()
+        } else {
+            self.wait(now, now)
         }
     }
 
@@ -407,7 +393,7 @@ impl Forward {
             "FWD-3: attempt budget"
         );
         assert!(
-            self.doubt.is_none() || self.op.is_resendable(),
+            self.doubt.is_none() || !self.op.is_write(),
             "FWD-2: second send after one that may have been applied"
         );
         self.attempts += 1;
@@ -422,11 +408,9 @@ impl Forward {
     /// Fails the request: as `Refused` if no attempt can have changed anything, otherwise as `Indeterminate`.
     fn abandon<R>(&mut self) -> Step<R> {
         let outcome = match self.last.take() {
-            // A read has no effect, so it can be reported as refused even if an earlier attempt's answer was lost.
-            Some(refused) if self.doubt.is_none() || !self.op.is_write() => {
-                Outcome::Refused(refused)
-            }
-            Some(_) | None => {
+            // Only a read goes on after a lost answer, and a read has no effect.
+            Some(refused) => Outcome::Refused(refused),
+            None => {
                 let cause = self.doubt.unwrap_or(UnknownCause::Timeout);
                 Outcome::Indeterminate(IndeterminateCause::Unknown(cause))
             }

@@ -94,8 +94,7 @@ impl Judge {
             Ended::Cached(_) => self.on_cached(id, &request, durable.is_empty()),
             Ended::Refused => {
                 self.refused += 1;
-                let may_repeat = request.forward_op().is_resendable();
-                if appends > 0 && !may_repeat {
+                if appends > 0 {
                     self.fail(38, format!("request {id} is refused and was appended"));
                 }
             }

@@ -214,14 +214,13 @@ impl Judge {
         let (appends, shard) = (watched.appends, watched.request.shard);
         let has_good_credential = watched.request.has_good_credential;
         let is_refused = watched.ended == Some(Ended::Refused);
-        let is_resendable = watched.request.forward_op().is_resendable();
         if !has_good_credential && !self.legacy_nodes[node] {
             self.fail(
                 37,
                 format!("n{node} appends request {id}, which may not be done"),
             );
         }
-        if appends > 1 && !is_resendable {
+        if appends > 1 {
             self.fail(38, format!("request {id} is appended {appends} times"));
         }
         if is_refused {

@@ -163,7 +163,7 @@ impl Judge {
         stream.is_some_and(|stream| stream.has_kept)
     }
 
-    /// `settings` has the core's own attempts and visibility timeout where the stream sets none.
+    /// `settings` has the core's own attempts, retry delays and visibility timeout where the stream sets none.
     pub(crate) fn on_queue_in_force(
         &mut self,
         core: CoreAt,

@@ -295,6 +295,7 @@ impl Core {
             settings
                 .max_attempts
                 .get_or_insert(cx.settings.groups.attempts);
+            settings.retry_delays = cx.settings.groups.retry_delays_of(&settings).to_vec();
             env.judge
                 .on_queue_in_force(self.at, shard, settings, now_us);
         }

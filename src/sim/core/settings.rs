@@ -20,6 +20,7 @@ pub const GROUP_LIMITS: GroupLimits = GroupLimits {
     claim: Duration::from_millis(400),
     longest_claim: Duration::from_secs(5),
     attempts: 3,
+    retry_delays: &[Duration::ZERO, Duration::from_millis(100)],
     longest_wait: Duration::from_millis(500),
     poll_records: 4,
     poll_bytes: 64,

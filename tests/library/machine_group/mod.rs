@@ -24,6 +24,7 @@ const LIMITS: GroupLimits = GroupLimits {
     claim: Duration::from_secs(30),
     longest_claim: Duration::from_secs(100),
     attempts: 3,
+    retry_delays: &[Duration::ZERO],
     longest_wait: Duration::from_secs(30),
     poll_records: 8,
     poll_bytes: 24,

@@ -336,7 +336,7 @@ async fn an_owner_answers_forwarded_operations_as_the_protocol_says() {
 
 /// If the owner's answer is lost, the forwarding broker resends a get or a delete, but never a put or a counter add.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_gets_and_deletes_are_resent_after_a_lost_answer() {
+async fn only_gets_are_resent_after_a_lost_answer() {
     let mut brokers = Brokers::prepare_with(2, |spec| spec.caches = caches());
     brokers.start_node(1);
     let mut owner = ScriptedOwner::start(&brokers, 0);
@@ -362,7 +362,8 @@ async fn only_gets_and_deletes_are_resent_after_a_lost_answer() {
     let asked = tokio::spawn(async move {
         let put = client.put_for("k", b"v", Some(250)).await;
         let added = client.try_add("k", 3).await;
-        (client, put, added)
+        let deleted = client.try_delete("k").await;
+        (client, put, added, deleted)
     });
     let put = owner.next_cache().await;
     assert_eq!((put.op.op, put.op.ttl_ms), (CacheOpKind::Put, 250));
@@ -372,7 +373,13 @@ async fn only_gets_and_deletes_are_resent_after_a_lost_answer() {
     assert_eq!(add.op.op, CacheOpKind::CounterAdd, "the put came again");
     assert_eq!(add.op.value.as_ref(), 3i64.to_be_bytes());
     owner.close_connections();
-    let (mut client, put, added) = asked.await.expect("no panic");
+    assert_eq!(owner.next_cache().await.op.op, CacheOpKind::Delete);
+    owner.close_connections();
+    let (mut client, put, added, deleted) = tokio::select! {
+        answers = asked => answers.expect("no panic"),
+        _ = owner.next_cache() => panic!("the delete came again"),
+    };
+    assert_eq!(deleted, Err(unknown()));
     assert_eq!(put, Err(unknown()));
     assert_eq!(added, Err(unknown()));
 

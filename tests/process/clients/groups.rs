@@ -1,6 +1,6 @@
 //! Consumer groups of real brokers: delivery, acks, nacks and dead letters, across kills and on several cores.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};
 use felix_uring::wire::client::messages::{GroupDescribe, StartAt};
@@ -18,6 +18,19 @@ const BRIEF_MS: u64 = 50;
 
 fn refused(code: &str, class: RetryClass) -> Result<(), Refused> {
     Err((code.to_string(), class))
+}
+
+/// One broker whose streams redeliver a nacked record at once.
+fn start_without_retry_delays() -> Brokers {
+    let mut brokers = Brokers::prepare_with(1, |_| {});
+    brokers.edit_catalog(|catalog| {
+        for stream in catalog["stream"].as_array_mut().unwrap() {
+            let stream = stream.as_table_mut().unwrap();
+            stream.insert("group_retry_delays".into(), vec!["0s"].into());
+        }
+    });
+    brokers.start_node(0);
+    brokers
 }
 
 async fn publish(brokers: &Brokers, node: usize, stream: &str, offsets: std::ops::Range<u64>) {
@@ -93,7 +106,7 @@ async fn settled_records_stay_settled_and_the_others_come_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_fails_too_often_is_a_dead_letter_until_somebody_decides() {
-    let mut brokers = Brokers::start(1);
+    let mut brokers = start_without_retry_delays();
     publish(&brokers, 0, FIRST, 0..4).await;
     let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
     for attempt in 1..=5 {
@@ -234,7 +247,7 @@ async fn polls_wait_on_any_core_and_are_not_missed_by_those_who_left() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn attempts_and_acks_are_kept_across_restarts() {
-    let mut brokers = Brokers::start(1);
+    let mut brokers = start_without_retry_delays();
     publish(&brokers, 0, FIRST, 0..7).await;
     for attempt in 1..=5 {
         let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
@@ -292,5 +305,35 @@ async fn requests_pipelined_past_the_bound_of_a_stream_are_all_answered() {
     for _ in 0..1000 {
         let answer = stream.answers.answer().await;
         assert!(matches!(answer, Answer::GroupInfo(_)), "{answer:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_retry_waits_by_default_after_a_nack_and_after_a_restart_of_the_member() {
+    let brokers = Brokers::start(1);
+    publish(&brokers, 0, FIRST, 0..1).await;
+    for group in ["nacking", "restarting"] {
+        let join = async || {
+            let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
+            member.group = group;
+            member
+        };
+        let mut member = join().await;
+        let mut failed_at = Instant::now();
+        for attempt in 1..=3 {
+            let mut records = member.poll_as("one", 1).await;
+            if records.is_empty() && attempt == 3 {
+                records = member.poll(1, 30_000).await;
+            }
+            assert_eq!(records, [(0, attempt)], "{group}");
+            let has_waited = failed_at.elapsed() >= Duration::from_secs(1);
+            assert!(attempt < 3 || has_waited, "{group}");
+            failed_at = Instant::now();
+            if group == "nacking" {
+                assert_eq!(member.nack(0, attempt).await, Ok(()));
+            } else {
+                member = join().await;
+            }
+        }
     }
 }

@@ -9,5 +9,6 @@ mod keys;
 mod protocol;
 mod quotas;
 mod reclaim;
+mod shell;
 mod subscriptions;
 mod trim;

@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::client::{refusal, Client};
+use crate::support::group_client::GroupClient;
 use crate::support::PATIENCE;
 
 /// So low that any host reaches it. The simulator checks how closely a rate is held.
@@ -172,6 +173,44 @@ async fn a_small_answer_passes_large_ones_that_wait_for_the_rate() {
     assert!(cache.get("small").await.is_some());
     let before = std::iter::from_fn(|| gets.try_join_next()).count();
     assert!(before < LARGE - 4, "{before} more large answers came first");
+}
+
+/// One broker, whose tenant may move a byte a second. The first message spends the credit for minutes.
+async fn start_with_tiny_rate(key: &str) -> Brokers {
+    let brokers = Brokers::start_with(1, |spec| spec.caches = vec![ShardedSpec::new(CACHE, 1)]);
+    set_quota(&brokers, key, 1);
+    brokers.wait_fresh_status(0).await;
+    brokers
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn answers_that_never_wait_do_not_use_up_the_rate_out() {
+    let brokers = start_with_tiny_rate("out_bytes_per_s").await;
+    let client = Client::connect(&brokers, 0).await;
+    let mut publisher = client.stream(&brokers.token()).await;
+    let mut cache = CacheClient::connect(&brokers, 0).await;
+    let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
+    for _ in 0..20 {
+        publisher.must_publish(FIRST, b"job").await;
+        cache.put("lock", b"holder").await;
+        cache.delete("lock").await;
+        member.describe().await;
+    }
+    assert_eq!(member.poll(1, 0).await, [(0, 1)]);
+    assert_eq!(brokers.metric(0, "felix_tenant_throttled_total"), 0.0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_that_never_wait_do_not_use_up_the_rate_in() {
+    let brokers = start_with_tiny_rate("in_bytes_per_s").await;
+    let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
+    for _ in 0..20 {
+        assert_eq!(member.poll(1, 0).await, []);
+    }
+    let client = Client::connect(&brokers, 0).await;
+    let mut publisher = client.stream(&brokers.token()).await;
+    publisher.must_publish(FIRST, b"job").await;
+    assert_eq!(brokers.metric(0, "felix_tenant_throttled_total"), 0.0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

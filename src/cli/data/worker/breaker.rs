@@ -16,18 +16,15 @@ pub(super) const PROBE_PAUSE: Duration = Duration::from_millis(100);
 const SHORTEST_PAUSE: Duration = Duration::from_millis(250);
 /// The pause before a retry is the time for which the command has been failing, divided by this.
 const FAILING_PER_PAUSE: u32 = 4;
-/// What each attempt adds to a failed record's rest, and the longest rest.
-const RETRY_STEP: Duration = Duration::from_secs(1);
-const LONGEST_RETRY: Duration = Duration::from_secs(30);
-/// The same while the command is failing.
+/// While the command is failing: what each attempt adds to a failed record's rest, and the longest rest.
 const OPEN_RETRY_STEP: Duration = Duration::from_secs(10);
 const LONGEST_OPEN_RETRY: Duration = Duration::from_secs(60);
 
 /// What follows a failed job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Verdict {
-    /// Until its record comes again.
-    pub retry_after: Duration,
+    /// Until its record comes again, unless the stream's retry delay is longer.
+    pub least_rest: Duration,
     /// Until this worker claims a record that has failed before.
     pub retry_pause: Duration,
 }
@@ -89,13 +86,13 @@ impl Breaker {
         }
         let Some(since) = self.open_since else {
             return Verdict {
-                retry_after: (RETRY_STEP * job.attempts.saturating_sub(1)).min(LONGEST_RETRY),
+                least_rest: Duration::ZERO,
                 retry_pause: Duration::ZERO,
             };
         };
         let pause = ((now - since) / FAILING_PER_PAUSE).max(SHORTEST_PAUSE);
         Verdict {
-            retry_after: (OPEN_RETRY_STEP * job.attempts).min(LONGEST_OPEN_RETRY),
+            least_rest: (OPEN_RETRY_STEP * job.attempts).min(LONGEST_OPEN_RETRY),
             retry_pause: pause.min(self.longest_pause),
         }
     }
@@ -219,7 +216,8 @@ mod tests {
                 if member.breaker.is_open() {
                     member.free_at += PROBE_PAUSE;
                 }
-                record.due = now + verdict.retry_after;
+                let stream_delay = Duration::from_secs(record.failures.into());
+                record.due = now + verdict.least_rest.max(stream_delay);
                 record.failures += 1;
                 if record.failures == ATTEMPTS {
                     report.dead.push(records.remove(index).offset);

@@ -45,9 +45,7 @@ impl Job {
 /// How long a failed record rests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Retry {
-    /// The worker's choice for a stream without retry delays.
-    Usual(Duration),
-    /// The choice of the open circuit breaker.
+    /// The choice of the circuit breaker, which is zero while it is closed.
     AtLeast(Duration),
     /// The nack names no delay, and the broker is expected to choose this one.
     ByStream(Duration),
@@ -241,9 +239,7 @@ impl Claims {
             let due = match outcome {
                 Outcome::Done if were_valid => None,
                 Outcome::Done | Outcome::Unused => Some(now),
-                Outcome::Failed(
-                    Retry::Usual(rest) | Retry::AtLeast(rest) | Retry::ByStream(rest),
-                ) => Some(now + rest),
+                Outcome::Failed(Retry::AtLeast(rest) | Retry::ByStream(rest)) => Some(now + rest),
             };
             let shard = self.shard(claim.shard);
             shard.held -= 1;

@@ -27,7 +27,7 @@ const DEFAULT_FAILURE_PAUSE: Duration = Duration::from_secs(30);
 
 pub(super) struct Exec {
     script: OsString,
-    is_json: bool,
+    format: Format,
     /// With a limit, each run has a process group of its own, so that all its programs can be ended.
     time_limit: Option<Duration>,
     /// Runs if there is a time limit.
@@ -45,7 +45,7 @@ pub(super) enum Ending {
 
 impl Exec {
     /// Refuses an empty script, which would acknowledge every record, and a malformed one, which would fail them all.
-    pub(super) fn new(script: &OsStr, args: &Consume) -> Result<Self> {
+    pub(super) fn new(script: &OsStr, args: &Consume, format: Format) -> Result<Self> {
         if script.as_encoded_bytes().trim_ascii().is_empty() {
             return Err(CommandError::usage("--exec needs a command"));
         }
@@ -65,7 +65,7 @@ impl Exec {
             .map(|_| Watchdog::start(SHELL, KILL_AFTER));
         Ok(Self {
             script: script.to_owned(),
-            is_json: args.json,
+            format,
             time_limit: args.exec_timeout,
             watchdog: watchdog.transpose().map_err(CommandError::failed)?,
             failure_pause: (args.failure_pause).map_or(DEFAULT_FAILURE_PAUSE, Duration::from_secs),
@@ -74,9 +74,9 @@ impl Exec {
     }
 
     pub(super) fn run(&self, job: &Job) -> io::Result<Ending> {
-        let input = if self.is_json {
+        let input = if let Format::Json(_) = self.format {
             let mut line = Vec::new();
-            Format::Json.write_line(&mut line, &job.record)?;
+            self.format.write_line(&mut line, &job.record)?;
             file_in_memory(&line)?
         } else {
             file_in_memory(&job.record.payload)?

@@ -28,6 +28,7 @@ use futures_util::future::join4;
 use futures_util::{stream, StreamExt};
 
 use super::consume::Consume;
+use super::print::Format;
 use super::{signals, CommandError, Result};
 use claims::{Claims, Outcome};
 pub(super) use queue::ask_defaults;
@@ -52,7 +53,8 @@ struct Worker<'a> {
 
 pub(super) async fn run(args: &Consume, client: &Client, group: &str) -> Result<()> {
     let shards = client.shards(args.shard)?;
-    let sink = Arc::new(Sink::of(args)?);
+    let format = Format::of(client, args.json).await?;
+    let sink = Arc::new(Sink::of(args, format)?);
     let claims = Claims::new(sink.max_window(), args.count.unwrap_or(u64::MAX));
     let shared = Arc::new(Shared::new(claims, shards.clone()));
     let worker = Worker {

@@ -1,4 +1,4 @@
-//! What a worker does differently on a stream with queue settings. They can change while it runs, so it asks for them
+//! How a worker follows the queue settings of its stream. They can change while it runs, so it asks for them
 //! whenever it needs them: after a failed job, and before it leaves a shard.
 
 use std::time::{Duration, Instant};
@@ -63,13 +63,11 @@ fn adjusted(own: Retry, attempts: u32, defaults: &GroupDefaultsView) -> Retry {
         return Retry::ByStream(Duration::ZERO);
     }
     let delays_ms = defaults.retry_delays_ms.iter();
-    let Some(delay_ms) = delays_ms.take(attempts as usize).next_back() else {
-        return own;
-    };
-    let delay = Duration::from_millis(*delay_ms);
+    let delay_ms = delays_ms.take(attempts as usize).next_back();
+    let delay = Duration::from_millis(delay_ms.copied().unwrap_or(0));
     match own {
         Retry::AtLeast(longer) if longer > delay => own,
-        Retry::AtLeast(_) | Retry::Usual(_) | Retry::ByStream(_) => Retry::ByStream(delay),
+        Retry::AtLeast(_) | Retry::ByStream(_) => Retry::ByStream(delay),
     }
 }
 
@@ -153,9 +151,9 @@ mod tests {
     #[test]
     fn the_stream_decides_a_delay_unless_an_outage_needs_a_longer_one() {
         let seconds = Duration::from_secs;
-        let (usual, outage) = (Retry::Usual(seconds(9)), Retry::AtLeast(seconds(9)));
+        let usual = Retry::AtLeast(Duration::ZERO);
+        let outage = Retry::AtLeast(seconds(9));
         let mut defaults = GroupDefaultsView::new(0, 0);
-        assert_eq!(adjusted(usual, 1, &defaults), usual);
         defaults.retry_delays_ms = vec![2000, 30_000];
         defaults.max_attempts = Some(5);
         for (own, attempts, expected) in [

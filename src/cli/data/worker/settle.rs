@@ -104,7 +104,7 @@ impl Worker<'_> {
                 ));
             }
             Outcome::Unused | Outcome::Failed(Retry::ByStream(_)) => 0,
-            Outcome::Failed(Retry::Usual(rest) | Retry::AtLeast(rest)) => rest.as_millis() as u64,
+            Outcome::Failed(Retry::AtLeast(rest)) => rest.as_millis() as u64,
         };
         let nack = request!(
             self.client,

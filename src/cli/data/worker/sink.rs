@@ -25,10 +25,10 @@ pub(super) enum Sink {
 }
 
 impl Sink {
-    pub(super) fn of(args: &Consume) -> Result<Self> {
+    pub(super) fn of(args: &Consume, format: Format) -> Result<Self> {
         Ok(match &args.exec {
-            Some(script) => Self::Exec(Exec::new(script, args)?),
-            None => Self::Print(Output::open().map_err(output_error)?, Format::of(args.json)),
+            Some(script) => Self::Exec(Exec::new(script, args, format)?),
+            None => Self::Print(Output::open().map_err(output_error)?, format),
         })
     }
 
@@ -83,11 +83,7 @@ fn run_commands(shared: &Shared, exec: &Exec) {
                 let now = Instant::now();
                 let verdict = breaker.on_failure(now, &job);
                 retries_at = Some(now + verdict.retry_pause);
-                Outcome::Failed(if breaker.is_open() {
-                    Retry::AtLeast(verdict.retry_after)
-                } else {
-                    Retry::Usual(verdict.retry_after)
-                })
+                Outcome::Failed(Retry::AtLeast(verdict.least_rest))
             }
             Run::Excused => Outcome::Unused,
         };

@@ -17,7 +17,7 @@ use felix_uring_protocol::wire::client::{Answer, ErrorCode, Refusal};
 use super::stream::{send_frames, Stream};
 use super::{Clients, Router};
 use crate::event_loop::context::{
-    ClientCache, ClientGroup, ClientQuery, Context, Failure, Room, Throttled,
+    ClientCache, ClientGroup, ClientQuery, Context, Failure, Query, Room, Throttled,
 };
 use crate::event_loop::host::Host;
 use crate::transport::{ConnId, StreamId};
@@ -39,6 +39,22 @@ pub(super) struct Ending {
     pub class: Requested,
     pub bytes: usize,
     pub room: Room,
+    /// Whether the request had to pass the tenant's rate out, so that its answer is charged to that rate.
+    pub is_paced: bool,
+}
+
+impl ClientCache {
+    pub(super) fn take_ending(&mut self) -> Ending {
+        // A delete returns the old value, and passes the rate only to get room for a large one.
+        let is_paced = !self.op.is_write() || self.room.is_large();
+        Ending {
+            origin: self.origin,
+            class: self.class,
+            bytes: self.bytes,
+            room: std::mem::take(&mut self.room),
+            is_paced,
+        }
+    }
 }
 
 impl Parked {
@@ -58,18 +74,23 @@ impl Parked {
         }
     }
 
-    pub(super) fn ending(mut self) -> Ending {
-        let (class, bytes) = match &self {
-            Self::Cache(it) => (it.class, it.bytes),
-            Self::Query(it) => (Requested::OneShotAtLeader, it.bytes),
-            Self::Group(it) => (it.class, 0),
-        };
-        let (origin, room) = (self.origin(), std::mem::take(self.room()));
-        Ending {
-            origin,
-            class,
-            bytes,
-            room,
+    pub(super) fn ending(self) -> Ending {
+        match self {
+            Self::Cache(mut request) => request.take_ending(),
+            Self::Query(request) => Ending {
+                origin: request.origin,
+                class: Requested::OneShotAtLeader,
+                bytes: request.bytes,
+                is_paced: matches!(request.query, Query::State(..) | Query::Read(_)),
+                room: request.room,
+            },
+            Self::Group(request) => Ending {
+                origin: request.origin,
+                class: request.class,
+                bytes: 0,
+                is_paced: request.op.is_poll() || request.room.is_large(),
+                room: request.room,
+            },
         }
     }
 }
@@ -228,7 +249,7 @@ impl Clients {
         ending: Ending,
         mut unsent: Unsent,
     ) {
-        let (origin, bytes) = (ending.origin, ending.bytes);
+        let origin = ending.origin;
         if let Unsent::Whole(Ok(answer)) = &mut unsent {
             let streams = self.conns.get_mut(&origin.0).map(|it| &mut it.1);
             if let (Answer::CacheValue(it), Some(state)) =
@@ -248,12 +269,14 @@ impl Clients {
             }
         }
         match unsent {
-            Unsent::Whole(Ok(answer)) => self.respond(cx, origin, bytes, |it| it.answer(answer)),
+            Unsent::Whole(Ok(answer)) => {
+                self.respond_to(cx, &ending, |stream| stream.answer(answer))
+            }
             Unsent::Whole(Err(refusal)) => {
-                self.respond(cx, origin, bytes, |it| it.refuse(ending.class, refusal))
+                self.respond_to(cx, &ending, |stream| stream.refuse(ending.class, refusal))
             }
             Unsent::Begun(mut large) => match large.step() {
-                Some(frame) => self.respond(cx, origin, bytes, |it| it.answer_with(frame)),
+                Some(frame) => self.respond_to(cx, &ending, |stream| stream.answer_with(frame)),
                 // It keeps its place, so that the answers of a stream keep their order.
                 None => {
                     return self
@@ -265,6 +288,24 @@ impl Clients {
             },
         }
         cx.release_room(ending.room);
+    }
+
+    /// Answers on the request's stream, and charges the answer to the tenant's rate if the request is paced by it.
+    fn respond_to<H: Host>(
+        &mut self,
+        cx: &mut Context<H>,
+        ending: &Ending,
+        answer: impl FnOnce(&mut Stream<'_, H>),
+    ) {
+        self.respond(cx, ending.origin, ending.bytes, |stream| {
+            let sent_before = stream.cx.metrics.client_bytes_out.get();
+            answer(stream);
+            stream.run_actions();
+            if ending.is_paced {
+                let sent = stream.cx.metrics.client_bytes_out.get() - sent_before;
+                stream.charge(Direction::Out, sent);
+            }
+        });
     }
 
     /// Once a turn: sends the answers that have waited for a slice.

@@ -16,6 +16,7 @@ use felix_uring_protocol::machines::stream::{
     into_events, CommitRecord, Label, StateAt, TimeSearch,
 };
 use felix_uring_protocol::machines::subscription::StartRefusal;
+use felix_uring_protocol::wire::client::later::{LogStart, LogStartView};
 use felix_uring_protocol::wire::client::messages::{
     Commit, CommitOk, OffsetValue, PublishOk, PublishRefused, RefusedReason, StateChange,
     StateValue, StreamRecord, StreamRecords,
@@ -200,6 +201,39 @@ impl<H: Host> Stream<'_, H> {
         Ok(())
     }
 
+    pub(super) fn ask_log_start(
+        &mut self,
+        routes: &RouteTable,
+        identity: &Identity,
+        query: &LogStart,
+    ) -> Result<(), Refusal> {
+        let resource = Resource::stream(&query.tenant_id, &query.namespace, &query.stream);
+        identity.authorize(Action::StreamSubscribe, resource)?;
+        let shard = address!(query, Some(query.shard), None).shard(routes)?;
+        if !self.redirect(Requested::OneShotAtLeader, shard) {
+            let work = Work::Read(ReadRequest::Bounds);
+            self.ask(shard, query.request_id, work, Query::LogStart);
+        }
+        Ok(())
+    }
+
+    fn answer_log_start(&mut self, request_id: u64, reply: Reply) {
+        let Ok(Response::Read(Read::Bounds {
+            base,
+            complete_from_us,
+            ..
+        })) = reply
+        else {
+            let failure = reply.err().unwrap_or(Failure::NotReady);
+            return self.refuse(Requested::OneShotAtLeader, failure.to_client(false));
+        };
+        self.answer_later(&LogStartView {
+            offset: base,
+            complete_from_micros: complete_from_us,
+            request_id,
+        });
+    }
+
     pub(super) fn ask(&mut self, shard: &ShardRoute, request_id: u64, work: Work, query: Query) {
         let bytes = work.held_bytes();
         self.conn.in_flight_bytes += bytes;
@@ -215,6 +249,7 @@ impl<H: Host> Stream<'_, H> {
             | Query::Commit
             | Query::Trim
             | Query::Groups
+            | Query::LogStart
             | Query::Time(..) => (Room::default(), 0),
         };
         let waiter = Box::new(ClientQuery {
@@ -273,6 +308,11 @@ impl Clients {
         }
         if let Query::Groups = request.query {
             return self.respond(cx, origin, bytes, |it| it.answer_groups(&request, reply));
+        }
+        if let Query::LogStart = request.query {
+            return self.respond(cx, origin, bytes, |stream| {
+                stream.answer_log_start(request.request_id, reply)
+            });
         }
         let note = match &reply {
             Ok(Response::Read(Read::Trimmed { note, .. })) => note.clone(),

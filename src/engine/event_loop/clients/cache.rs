@@ -20,7 +20,7 @@ use felix_uring_protocol::wire::client::messages::{
 use felix_uring_protocol::wire::client::{Answer, Blob, ErrorCode, Features, Refusal, Request};
 use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
 
-use super::answers::{Ending, Parked};
+use super::answers::Parked;
 use super::auth::Identity;
 use super::requests::{forwarded, found, owner_of, shard_at};
 use super::stream::Stream;
@@ -192,12 +192,7 @@ impl Clients {
         result: Result<CacheReply, Refusal>,
     ) {
         cx.metrics.cache_requests.add(result.is_ok().into());
-        let ending = Ending {
-            origin: request.origin,
-            class: request.class,
-            bytes: request.bytes,
-            room: std::mem::take(&mut request.room),
-        };
+        let ending = request.take_ending();
         self.end_request(cx, ending, result.map(|reply| answer_of(request, reply)));
     }
 }

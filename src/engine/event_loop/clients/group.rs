@@ -211,7 +211,8 @@ impl<H: Host> Stream<'_, H> {
             let queue = queue_of(routes.catalog(), &shard_at(route, 0)?.shard_id);
             view.visibility_ms = millis(queue.visibility_timeout.unwrap_or(limits.claim));
             view.max_attempts = queue.max_attempts.or(Some(limits.attempts));
-            view.retry_delays_ms = queue.retry_delays.iter().copied().map(millis).collect();
+            let retry_delays = limits.retry_delays_of(queue);
+            view.retry_delays_ms = retry_delays.iter().copied().map(millis).collect();
             view.ordered = queue.order == GroupOrder::Shard;
             view.kept = queue.keep_for.contains(query.group.as_str());
         }

@@ -138,6 +138,7 @@ fn shard_at_leader<'r>(routes: &'r RouteTable, message: &Inbound) -> Option<&'r 
             }
             LaterRequest::TrimBefore(m) | LaterRequest::Trim(m) => numbered!(m),
             LaterRequest::GroupList(m) => numbered!(m),
+            LaterRequest::LogStart(m) => numbered!(m),
             LaterRequest::GroupRelease(m) => numbered!(m),
             LaterRequest::Clock(_) | LaterRequest::GroupDefaults(_) => None,
         },

@@ -356,7 +356,7 @@ impl Clients {
         input(&mut stream);
         stream.run_actions();
         let sent = stream.cx.metrics.client_bytes_out.get() - sent_before;
-        stream.charge(Direction::Out, sent);
+        stream.count_bytes(Direction::Out, sent);
         let tenant = stream.conn.usage.tenant;
         stream.cx.charge_bytes(tenant, Activity::Answering, sent);
         if stream.state.session.is_ended() {

@@ -1,7 +1,8 @@
 //! Meters the requests of a stream for its tenant, and holds them to the tenant's quotas.
 //!
-//! A write waits for the rate in, and a request for data for the rate out. Others never wait, so that a consumer
-//! that is slowed can still acknowledge, and does not slow its tenant's publishers.
+//! A write waits for the rate in, and a request for data for the rate out. Other requests never wait, so that a consumer
+//! that is slowed can still acknowledge. Only what waits for a rate is charged to it, so acknowledgements in either
+//! direction hold up neither publishers nor consumers.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -9,8 +10,8 @@ use std::sync::Arc;
 use felix_uring_protocol::catalog::RouteTable;
 use felix_uring_protocol::ids::{ShardId, ShardKind, TenantId};
 use felix_uring_protocol::machines::quota::Direction;
-use felix_uring_protocol::wire::client::later::Inbound;
-use felix_uring_protocol::wire::client::{ErrorCode, Refusal, Request, ToBroker};
+use felix_uring_protocol::wire::client::later::{GroupProbe, Inbound};
+use felix_uring_protocol::wire::client::{ErrorCode, Message, Refusal, Request, ToBroker};
 
 use super::held::HoldCause;
 use super::stream::Stream;
@@ -45,7 +46,7 @@ impl<H: Host> Stream<'_, H> {
         Ok(())
     }
 
-    /// Whether [`Self::pass_quota`] has anything to do but [`Self::charge`].
+    /// Whether [`Self::pass_quota`] has anything to do but [`Self::count_bytes`].
     #[inline]
     pub(super) fn is_metered_closely(&self) -> bool {
         let meter = self.state.quota.meter.as_ref();
@@ -74,14 +75,23 @@ impl<H: Host> Stream<'_, H> {
         let meter = meter.filter(|_| self.cx.meters.sample.is_some());
         self.state.quota.sampled =
             meter.and_then(|it| subject_of(message, &it.tenant, &self.cx.routes));
-        self.charge(Direction::In, frame_bytes as u64);
+        self.count_bytes(Direction::In, frame_bytes as u64);
+        if limited_by(message) == Some(Direction::In) {
+            self.charge(Direction::In, frame_bytes as u64);
+        }
+    }
+
+    pub(super) fn charge(&self, direction: Direction, bytes: u64) {
+        if let Some(meter) = &self.state.quota.meter {
+            meter.charge(direction, bytes, self.cx.mono);
+        }
     }
 
     #[inline]
-    pub(super) fn charge(&mut self, direction: Direction, bytes: u64) {
+    pub(super) fn count_bytes(&mut self, direction: Direction, bytes: u64) {
         let quota = &self.state.quota;
         if let Some(meter) = quota.meter.as_ref().filter(|_| bytes > 0) {
-            meter.charge(direction, bytes, self.cx.mono);
+            meter.count(direction, bytes);
             if let (Some(sample), Some(subject)) = (&mut self.cx.meters.sample, &quota.sampled) {
                 sample.add(subject, self.conn.serial, direction, bytes);
             }
@@ -167,6 +177,9 @@ fn limited_by(message: &Inbound) -> Option<Direction> {
             | Request::StreamRead(_)
             | Request::GroupPoll(_),
         ) => Some(Direction::Out),
+        ToBroker::Request(Request::Extension(extension)) if extension.name == GroupProbe::TYPE => {
+            Some(Direction::Out)
+        }
         ToBroker::Request(request) => stores_more(request).then_some(Direction::In),
     }
 }

@@ -48,6 +48,7 @@ impl<H: Host> Stream<'_, H> {
                 Ok(())
             }
             LaterRequest::GroupList(list) => self.list_groups(routes, identity, list),
+            LaterRequest::LogStart(query) => self.ask_log_start(routes, identity, &query),
             LaterRequest::SubscribeUntil { subscribe, end } => {
                 let class = Requested::OneShotAtLeader;
                 self.subscribe(routes, identity, class, &subscribe, Some(Offset(end)))

@@ -218,7 +218,7 @@ impl<H: Host> Stream<'_, H> {
             _ => return None,
         };
         self.cx.metrics.client_frames_in.inc();
-        self.charge(Direction::In, (HEADER_BYTES + frame.body.len()) as u64);
+        self.count_bytes(Direction::In, (HEADER_BYTES + frame.body.len()) as u64);
         let incoming = classify_publish(publish.producer, publish.ack);
         let verdict = self.state.session.on_frame(self.cx.mono, incoming);
         match (verdict, self.state.identity.clone()) {
@@ -263,7 +263,7 @@ impl<H: Host> Stream<'_, H> {
                 None => return,
             },
             decoded => {
-                self.charge(Direction::In, frame_bytes as u64);
+                self.count_bytes(Direction::In, frame_bytes as u64);
                 decoded
             }
         };

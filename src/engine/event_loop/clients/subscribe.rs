@@ -161,6 +161,7 @@ impl<H: Host> Stream<'_, H> {
                 readable_end,
                 durable_tail,
                 note,
+                ..
             }) => (
                 Readable {
                     oldest: Offset(base),

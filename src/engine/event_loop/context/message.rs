@@ -412,6 +412,8 @@ pub enum Read {
         durable_tail: u64,
         /// Of the head trim that has put `base` where it is.
         note: Option<Bytes>,
+        /// The records below `base` are older than this time.
+        complete_from_us: u64,
     },
     /// Records shared by the subscribers at the same offset.
     Events {

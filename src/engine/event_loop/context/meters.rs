@@ -89,9 +89,15 @@ impl Meter {
         full_at.map_or(Ok(()), Err)
     }
 
+    /// Counts traffic for the tenant's metrics.
+    #[inline]
+    pub(crate) fn count(&self, direction: Direction, bytes: u64) {
+        self.bytes[direction as usize].update(|sum| sum + bytes);
+    }
+
+    /// Spends credit of a rate. Only for traffic that waits for that rate: any other could run up a debt without a limit.
     #[inline]
     pub(crate) fn charge(&self, direction: Direction, bytes: u64, now: MonoTime) {
-        self.bytes[direction as usize].update(|sum| sum + bytes);
         if self.is_limited() {
             self.with_limiter(direction, |it| it.charge(bytes, now));
         }
@@ -198,6 +204,7 @@ impl<H: Host> Context<H> {
     pub(crate) fn charge_events(&mut self, shard: &ShardId, connection: u64, bytes: u64) {
         self.charge_bytes(self.tenant(&shard.tenant), Activity::Delivering, bytes);
         if let Some(meter) = self.meters.by_tenant.get(&shard.tenant) {
+            meter.count(Direction::Out, bytes);
             meter.charge(Direction::Out, bytes, self.mono);
         }
         if let Some(sample) = &mut self.meters.sample {

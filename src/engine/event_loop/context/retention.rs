@@ -10,6 +10,7 @@
 //! two are a majority: a leader chosen from the others may rewrite those offsets, and a replica that starts above them
 //! could not tell.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -67,6 +68,15 @@ pub(super) struct State {
     /// Trims that wait for their log line, and their order.
     unlogged: BTreeMap<LogRef, Trim>,
     order: VecDeque<LogRef>,
+    deleted: RefCell<BTreeMap<LogRef, Deleted>>,
+}
+
+/// What is known of the records that a log no longer has. Their times are not stored, so a restart forgets it.
+struct Deleted {
+    /// The log's base when this was noted.
+    below: u64,
+    /// All those records are older than this time.
+    before_us: u64,
 }
 
 impl<H: Host> Context<H> {
@@ -99,12 +109,33 @@ impl<H: Host> Context<H> {
 
     /// Tells the storage how long a stream's log is kept. Caches and counters are states: theirs keep all.
     pub(crate) fn apply_retention(&self, shard: &ShardId, log: LogRef) {
+        self.note_deleted(log, 0);
         let is_unbounded = self.is_leader(shard) && !self.is_quorum(shard);
         self.set_limits(shard, log, if is_unbounded { u64::MAX } else { 0 });
         // Until `logs/carry.rs` knows which records hold state or producers.
         let is_held = shard.kind == ShardKind::Stream && self.is_leader(shard);
         let held_from = if is_held { 0 } else { u64::MAX };
         self.storage.hold_retention(log, held_from);
+    }
+
+    /// Notes that the records below the log's base are at least `age_us` old, unless that base is noted already.
+    fn note_deleted(&self, log: LogRef, age_us: u64) {
+        let below = self.storage.base(log);
+        let mut deleted = self.retention.deleted.borrow_mut();
+        if below == 0 {
+            deleted.remove(&log);
+        } else if deleted.get(&log).is_none_or(|known| known.below != below) {
+            let before_us = self.agreed.steady_us().saturating_sub(age_us);
+            deleted.insert(log, Deleted { below, before_us });
+        }
+    }
+
+    /// A time from which on the log, which is readable from `base`, has all its records.
+    pub(crate) fn complete_from_us(&self, log: LogRef, base: u64) -> u64 {
+        match self.retention.deleted.borrow().get(&log) {
+            Some(deleted) if deleted.below == base => deleted.before_us,
+            Some(_) | None => self.agreed.steady_us(),
+        }
     }
 
     fn set_limits(&self, shard: &ShardId, log: LogRef, below: u64) {
@@ -134,7 +165,15 @@ impl<H: Host> Context<H> {
         let before = logs.len();
         self.storage.poll_raised(logs);
         for &log in &logs[before..] {
-            let Some(mut trim) = self.storage.take_trim(log) else {
+            let trim = self.storage.take_trim(log);
+            let age_us = match &trim {
+                Some(trim) if trim.is_by_age && trim.offsets.end == self.storage.base(log) => {
+                    self.storage.retention(log).age_us
+                }
+                Some(_) | None => 0,
+            };
+            self.note_deleted(log, age_us);
+            let Some(mut trim) = trim else {
                 continue;
             };
             match self.retention.unlogged.get(&log) {

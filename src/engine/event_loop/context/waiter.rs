@@ -174,6 +174,7 @@ pub(crate) enum Query {
     Commit,
     Trim,
     Groups,
+    LogStart,
     /// The key, and then where its value is.
     State(Arc<str>, Option<StateAt>),
     Read(Page),

@@ -27,7 +27,7 @@ use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::forward::Step;
 use felix_uring_protocol::machines::forward_order::Turn;
 use felix_uring_protocol::machines::outcome::{
-    ForwardKind, IndeterminateCause, PeerCode, PeerError, Refused, SendResult, Target, UnknownCause,
+    ForwardKind, PeerCode, PeerError, Refused, SendResult, Target, UnknownCause,
 };
 use felix_uring_protocol::machines::ownership::SHUTTING_DOWN;
 use felix_uring_protocol::machines::peer::Placed;
@@ -197,7 +197,7 @@ impl Forwards {
             (Step::Nothing, _) => {}
             (_, None) => internal_fault(&cx.metrics, "a forward that has ended takes a step"),
             (Step::WaitUntil(_), _) if cx.is_draining => {
-                self.give_up(cx, id, ForwardFailure::Stopping)
+                self.finish(cx, id, Err(ForwardFailure::Stopping))
             }
             (Step::WaitUntil(at), _) => cx.timers.push(at, Timer::Forward { token: id }),
             (Step::Finish(outcome), _) => self.finish(cx, id, end::of_outcome(outcome)),
@@ -222,7 +222,7 @@ impl Forwards {
     ) {
         let is_too_late = |pending: &Pending| self.is_too_late(cx, &pending.target.node);
         if cx.stop.has_begun() && self.pending.get(id).is_some_and(is_too_late) {
-            return self.give_up(cx, id, ForwardFailure::Stopping);
+            return self.finish(cx, id, Err(ForwardFailure::Stopping));
         }
         let Some(pending) = self.pending.get_mut(id) else {
             return internal_fault(&cx.metrics, "a forward that has ended is attempted");
@@ -232,7 +232,9 @@ impl Forwards {
         }
         match turn {
             Turn::Send if pending.target.node == cx.me => pending.send_here(cx, id),
-            Turn::Send if pending.is_overdue(cx) => self.give_up(cx, id, ForwardFailure::Overdue),
+            Turn::Send if pending.is_overdue(cx) => {
+                self.finish(cx, id, Err(ForwardFailure::Overdue))
+            }
             Turn::Send => match pending.send(cx, links, &mut self.orders, id, kind) {
                 Ok((link, Some(placed))) => self.write(cx, links, id, link, placed),
                 Ok((_, None)) => {}
@@ -324,7 +326,7 @@ impl Forwards {
             // The route is looked up again.
             Err(Failure::Moved) => SendResult::Error(PeerError::bare(PeerCode::StaleRoute)),
             Err(failure @ (Failure::NeedsRoom(_) | Failure::Backlog(_) | Failure::OVERFLOW)) => {
-                return self.give_up(cx, id, ForwardFailure::Declined(failure))
+                return self.finish(cx, id, Err(ForwardFailure::Declined(failure)))
             }
             Err(failure) => {
                 let (code, detail) = failure.to_peer();
@@ -356,7 +358,7 @@ impl Forwards {
                 links.note_stopping(&pending.target.node);
             }
             if let Some(failure) = end::declined_by(pending.body.op(), error) {
-                return self.give_up(cx, id, ForwardFailure::Declined(failure));
+                return self.finish(cx, id, Err(ForwardFailure::Declined(failure)));
             }
             if let Some(failure) = end::uncommitted_by(error) {
                 return self.finish(cx, id, Err(ForwardFailure::Uncommitted(failure)));
@@ -396,21 +398,8 @@ impl Forwards {
             self.unversioned.insert(pending.target.node.clone());
             self.attempt(cx, links, id, ForwardKind::Authorized, Turn::Send);
         } else {
-            self.give_up(cx, id, ForwardFailure::Refused(Refused::Peer(error)));
+            self.finish(cx, id, Err(ForwardFailure::Refused(Refused::Peer(error))));
         }
-    }
-
-    /// Ends a forward without asking the retry rules. If an earlier attempt may have been applied, that is its end.
-    fn give_up(&mut self, cx: &Context<impl Host>, id: u64, failure: ForwardFailure) {
-        let machine = self
-            .pending
-            .get(id)
-            .and_then(|pending| pending.machine.as_ref());
-        let failure = match machine.and_then(|machine| machine.write_in_doubt()) {
-            Some(cause) => ForwardFailure::Indeterminate(IndeterminateCause::Unknown(cause)),
-            None => failure,
-        };
-        self.finish(cx, id, Err(failure));
     }
 
     /// Takes a forward out of its window and its chain, and queues its end for its client.

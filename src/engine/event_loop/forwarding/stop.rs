@@ -55,7 +55,7 @@ impl Forwards {
                 is_waiting && self.is_too_late(cx, &pending.target.node)
             });
             if is_hopeless {
-                self.give_up(cx, id, ForwardFailure::Stopping);
+                self.finish(cx, id, Err(ForwardFailure::Stopping));
             }
         }
         self.restart_waiting(cx, links, leader);

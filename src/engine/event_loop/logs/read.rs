@@ -91,6 +91,7 @@ impl Logs {
                     readable_end: end,
                     durable_tail: cx.storage.durable_tail(log),
                     note: cx.trim_note(log),
+                    complete_from_us: cx.complete_from_us(log, base),
                 };
                 return cx.reply(ticket, Ok(Response::Read(bounds)));
             }

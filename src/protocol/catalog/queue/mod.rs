@@ -57,7 +57,8 @@ pub struct QueueSettings {
     /// What `keep_for` may hold in one shard before publishes are refused; never 0.
     pub max_backlog_bytes: Option<u64>,
     pub order: GroupOrder,
-    /// The delay after the first, second and each further nack that names none. The last one repeats.
+    /// The delay after the first, second and each further nack that names none. The last one repeats. Empty uses
+    /// the default delays.
     pub retry_delays: Vec<Duration>,
     /// `None` uses the broker's setting.
     pub max_attempts: Option<u32>,

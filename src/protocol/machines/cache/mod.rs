@@ -210,8 +210,7 @@ impl CacheRequest {
     /// The operation's class for forwarding, which decides whether it may be retried after a lost answer.
     pub fn forward_op(&self) -> ForwardOp {
         match self.operation {
-            // A conditional write is classed as a put, which is never resent: the first attempt's effect would make the
-            // repeat's condition fail.
+            // A conditional write is classed as a put, since its answer carries no value.
             Operation::Put { .. } | Operation::PutIf { .. } | Operation::DeleteIf { .. } => {
                 ForwardOp::CachePut
             }

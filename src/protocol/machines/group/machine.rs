@@ -168,7 +168,7 @@ impl Group {
             defers_acks: false,
             leaving_since: None,
             is_ordered: false,
-            retry_delays: Vec::new(),
+            retry_delays: limits.retry_delays.to_vec(),
             lost: 0,
             first_position: None,
         };

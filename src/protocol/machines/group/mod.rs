@@ -48,6 +48,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::catalog::queue::QueueSettings;
 use crate::machines::cache::CacheFailure;
 
 pub use entry::{DeadEntry, EntryFault};
@@ -61,6 +62,8 @@ pub struct GroupLimits {
     pub longest_claim: Duration,
     /// Deliveries after which a record is a dead letter.
     pub attempts: u32,
+    /// The delays after the first, second and each further nack, on a stream that sets none. The last one repeats.
+    pub retry_delays: &'static [Duration],
     /// The longest that a poll may wait for records.
     pub longest_wait: Duration,
     /// Most records of one poll.
@@ -82,12 +85,32 @@ pub struct GroupLimits {
     pub write_retry: Duration,
 }
 
+/// The first retry is immediate, as Felix's clients expect. With the others, five attempts outlast an outage of 71 s.
+const DEFAULT_RETRY_DELAYS: [Duration; 4] = [
+    Duration::ZERO,
+    Duration::from_secs(1),
+    Duration::from_secs(10),
+    Duration::from_secs(60),
+];
+
+impl GroupLimits {
+    /// The retry delays that are in force on a stream with these settings.
+    pub fn retry_delays_of<'a>(&self, settings: &'a QueueSettings) -> &'a [Duration] {
+        if settings.retry_delays.is_empty() {
+            self.retry_delays
+        } else {
+            &settings.retry_delays
+        }
+    }
+}
+
 impl Default for GroupLimits {
     fn default() -> Self {
         Self {
             claim: Duration::from_secs(30),
             longest_claim: Duration::from_secs(12 * 3600),
             attempts: 5,
+            retry_delays: &DEFAULT_RETRY_DELAYS,
             longest_wait: Duration::from_secs(30),
             poll_records: 1000,
             poll_bytes: 4 << 20,

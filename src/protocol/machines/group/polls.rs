@@ -183,9 +183,17 @@ impl Group {
             .collect();
         for offset in theirs {
             // An ordered group takes back the rest of a batch with its first record.
-            if self.is_claimed(offset) {
-                self.owe_again(now, offset, Duration::ZERO);
+            if !self.is_claimed(offset) {
+                continue;
             }
+            // A member that crashes at every start would otherwise use up the attempts as fast as it is restarted.
+            let is_retry = self.delivery(offset).is_some_and(|held| held.attempts > 1);
+            let delay = if is_retry {
+                self.retry_delay(offset)
+            } else {
+                Duration::ZERO
+            };
+            self.owe_again(now, offset, delay);
         }
     }
 

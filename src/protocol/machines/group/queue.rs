@@ -48,8 +48,9 @@ impl QueueGroup for Group {
             ..limits
         };
         self.is_ordered = settings.order == GroupOrder::Shard;
-        if self.retry_delays != settings.retry_delays {
-            self.retry_delays.clone_from(&settings.retry_delays);
+        let retry_delays = limits.retry_delays_of(settings);
+        if self.retry_delays != retry_delays {
+            self.retry_delays = retry_delays.to_vec();
             self.shorten_delays(now);
         }
     }

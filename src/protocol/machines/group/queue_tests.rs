@@ -131,7 +131,7 @@ fn a_redriven_record_keeps_its_place_after_a_restart() {
         entries: [(1, DeadEntry::Redriven)].into(),
         ..Restored::default()
     };
-    let limits = GroupLimits::default();
+    let limits = super::tests::limits_without_delays();
     rig.group = Group::new(limits, rig.now, restored, 0, 3);
     rig.group.configure(rig.now, limits, &rig.settings);
     assert_eq!(rig.poll(1), [(0, 1, 0)]);
@@ -185,6 +185,23 @@ fn the_streams_delays_apply_to_a_nack_without_one_and_the_last_repeats() {
         [(0, 6, 0)],
         "an expired claim has waited already"
     );
+}
+
+#[test]
+fn a_stream_without_delays_has_the_default_ones() {
+    let mut rig = Rig::new(1);
+    rig.group
+        .configure(rig.now, GroupLimits::default(), &rig.settings);
+    rig.poll(1);
+    rig.nack(0, 1, 0);
+    assert_eq!(rig.poll(1), [(0, 2, 0)]);
+    for (attempt, delay_ms) in [(2, 1000), (3, 10_000), (4, 60_000)] {
+        rig.nack(0, attempt, 0);
+        rig.pass(delay_ms - 1);
+        assert!(rig.offsets().is_empty());
+        rig.pass(1);
+        assert_eq!(rig.poll(1), [(0, attempt + 1, 0)]);
+    }
 }
 
 #[test]

@@ -27,9 +27,17 @@ pub(super) struct Rig {
     most_wanted: usize,
 }
 
+/// The default limits, but a nack has no delay unless a test sets one.
+pub(super) fn limits_without_delays() -> GroupLimits {
+    GroupLimits {
+        retry_delays: &[Duration::ZERO],
+        ..GroupLimits::default()
+    }
+}
+
 impl Rig {
     pub(super) fn new(tail: u64) -> Self {
-        let (now, limits) = (MonoTime::ZERO, GroupLimits::default());
+        let (now, limits) = (MonoTime::ZERO, limits_without_delays());
         Self {
             group: Group::new(limits, now, Default::default(), 0, tail),
             cursor: None,
@@ -45,7 +53,7 @@ impl Rig {
     pub(super) fn restart(&mut self) {
         let (ends, cursor) = (KnownEnds::default(), self.cursor.as_deref());
         let restored = restore("g", &ends, cursor, std::iter::empty()).unwrap();
-        let (progress, limits) = (Progress::decode(cursor, &ends), GroupLimits::default());
+        let (progress, limits) = (Progress::decode(cursor, &ends), limits_without_delays());
         self.group = Group::resume(limits, self.now, restored, progress, self.base, self.tail);
         let (value, wall_ms) = (cursor.unwrap_or_default(), wall_ms(self.now));
         self.group.configure(self.now, limits, &self.settings);

@@ -357,6 +357,24 @@ impl ClockReading {
     }
 }
 
+message! {
+    /// The body of the extension of this name: asks where a shard begins.
+    scoped "felix-uring.log_start" LogStart {
+        stream: String,
+        shard: u32,
+        request_id: u64,
+    }
+}
+
+message! {
+    /// The first offset that can be read, and a time from which on no record has been deleted.
+    "felix-uring.log_start_view" LogStartView {
+        offset: u64,
+        complete_from_micros: u64,
+        request_id: u64,
+    }
+}
+
 /// `message` as the body of the extension `name`.
 pub fn wrap(name: &str, message: &impl Message) -> Extension {
     Extension {
@@ -382,6 +400,7 @@ pub enum LaterRequest {
     },
     GroupRelease(GroupRelease),
     GroupDefaults(GroupDefaults),
+    LogStart(LogStart),
 }
 
 /// A client's frame, as the broker reads it.
@@ -409,6 +428,9 @@ impl Inbound {
             }
             Request::Extension(extension) if extension.name == GroupList::TYPE => {
                 LaterRequest::GroupList(read_body(extension)?)
+            }
+            Request::Extension(extension) if extension.name == LogStart::TYPE => {
+                LaterRequest::LogStart(read_body(extension)?)
             }
             Request::Subscribe(subscribe) => match read_message::<SubscribeEnd>(&frame.body)?.end {
                 Some(end) => LaterRequest::SubscribeUntil {
