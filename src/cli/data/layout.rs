@@ -57,7 +57,9 @@ mod tests {
     #[test]
     fn a_copy_is_allowed_exactly_if_it_splits_no_key() {
         let layouts = || {
-            let of_width = |shards| Routing::VARIANTS.map(|routing| Layout { shards, routing });
+            let of_width = |shards| {
+                [Routing::Modulo, Routing::JumpHash].map(|routing| Layout { shards, routing })
+            };
             (1..=12).flat_map(of_width)
         };
         let shard_in = |layout: Layout, key: u32| {

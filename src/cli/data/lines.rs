@@ -132,6 +132,12 @@ impl Splitter {
                 Some(_) => break buffer,
                 None if taken > 0 => input.consume(taken),
                 None if first.is_empty() => return Ok(Vec::new()),
+                None if number == 1
+                    && self.is_text()
+                    && first.trim_ascii_end().contains(&b'\r') =>
+                {
+                    return Err("the input has carriage returns but no newline; convert it with `tr '\\r' '\\n'`".into());
+                }
                 None => return self.one(&first),
             }
         };
@@ -167,11 +173,15 @@ impl Splitter {
             .map_err(|why| format!("line {number} {why}"))
     }
 
+    /// Whether lines are parsed, and not merely taken as bytes.
+    fn is_text(&self) -> bool {
+        self.is_json || matches!(self.keys, Keys::Before(_))
+    }
+
     /// Parses a line, and refuses it unless it can be routed. An error continues "line 7".
     fn check<'a>(&self, line: &'a [u8]) -> Result<Option<Line<'a>>, String> {
-        let is_text = self.is_json || matches!(self.keys, Keys::Before(_));
         let is_utf16 = matches!(line, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
-        if is_text && is_utf16 && self.lines_done == 0 {
+        if self.is_text() && is_utf16 && self.lines_done == 0 {
             return Err(
                 "begins as UTF-16 text does; convert it with `iconv -f UTF-16 -t UTF-8`".into(),
             );

@@ -191,7 +191,7 @@ async fn answers_that_never_wait_do_not_use_up_the_rate_out() {
     let mut cache = CacheClient::connect(&brokers, 0).await;
     let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
     for _ in 0..20 {
-        publisher.must_publish(FIRST, b"job").await;
+        publisher.must_publish(FIRST, "r0").await;
         cache.put("lock", b"holder").await;
         cache.delete("lock").await;
         member.describe().await;

@@ -182,7 +182,7 @@ fn a_reader_that_a_trim_overtakes_fails() {
     let ended = reader.wait_with_output().unwrap();
     let said = String::from_utf8_lossy(&ended.stderr);
     assert_eq!(ended.status.code(), Some(1), "{said}");
-    assert!(said.contains("begins at offset 64"), "{said}");
+    assert!(said.contains("has deleted the offsets"), "{said}");
 }
 
 #[test]
@@ -235,6 +235,7 @@ fn publishing_stops_at_a_line_without_its_key_delimiter() {
     fails(&brokers, publish, "ann,1\nann;2\nann,3\n", &says);
     fails(&brokers, publish, "bob,1\nbob", &says);
     fails(&brokers, publish, b"\xff\xfea\0,\0\n\0", &["UTF-16"]);
+    fails(&brokers, publish, "cy,1\rcy,2\r", &["no newline"]);
     let copied = json_lines([json!({"payload": "ann"})]);
     fails(
         &brokers,
