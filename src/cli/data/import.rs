@@ -179,6 +179,7 @@ impl JsonInput {
 
     /// `None` for a tombstone.
     fn into_payload(self) -> Result<Option<Vec<u8>>, String> {
+        let is_from_rpk = self.topic.is_some() && self.offset.is_some() && self.timestamp.is_some();
         match (self.payload, self.payload_base64, self.value) {
             (Some(Some(text)), None, _) | (None, None, Some(Value::String(text))) => {
                 Ok(Some(text.into()))
@@ -192,7 +193,7 @@ impl JsonInput {
                     .into(),
             ),
             // rpk leaves the value out of a tombstone.
-            (None, None, None) if self.topic.is_some() && self.offset.is_some() => Ok(None),
+            (None, None, None) if is_from_rpk => Ok(None),
             _ => Err(not_a_record(
                 "it needs either payload or value as text, or payload_base64",
             )),

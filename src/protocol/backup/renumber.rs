@@ -40,10 +40,16 @@ pub fn start_of_restore(highest: u64, now_us: u64) -> Option<u64> {
     Some(start_of_next_use(highest)? + now_us % (OFFSETS_PER_USE / 2))
 }
 
+/// Whether a log with these offsets has had no record since it was created or deleted. A log that retention has emptied
+/// is in use, because only its end keeps its offsets from being given out again.
+pub fn is_unused_log(offsets: &Range<u64>) -> bool {
+    offsets.is_empty() && offsets.end.is_multiple_of(OFFSET_STEP)
+}
+
 /// Where a shard's log begins again once the records at `offsets` are deleted by hand. Replicas whose ends differ get the
 /// same result, and so does a log that has stayed empty since such a deletion.
 pub fn start_after_deletion(offsets: Range<u64>) -> u64 {
-    if offsets.is_empty() && offsets.end > 0 && offsets.end.is_multiple_of(OFFSET_STEP) {
+    if is_unused_log(&offsets) && offsets.end > 0 {
         return offsets.end;
     }
     (offsets.end + OFFSET_STEP / 2 + 1).next_multiple_of(OFFSET_STEP)

@@ -32,6 +32,7 @@ mod verdict;
 
 use std::collections::HashMap;
 use std::io::ErrorKind;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
@@ -105,10 +106,8 @@ struct RecoveredLog {
     seed: LogSeed,
     /// The recovered accepted generation. Still valid after a core has taken `seed`.
     accepted: u64,
-    /// The log has a tail above 0, or is damaged. Still valid after a core has taken `seed`.
-    has_data: bool,
-    /// The log is not empty, or is damaged. Still valid after a core has taken `seed`.
-    has_records: bool,
+    /// The recovered base and tail, or `None` for a damaged log. Still valid after a core has taken `seed`.
+    offsets: Option<Range<u64>>,
     taken_by: Option<u16>,
     /// See [`RecoveredSet::note_removed`].
     is_removed: bool,
@@ -119,8 +118,7 @@ impl RecoveredLog {
         Self {
             name,
             accepted: seed.control.accepted,
-            has_data: seed.tail > 0 || seed.damage.is_some(),
-            has_records: seed.tail > seed.base || seed.damage.is_some(),
+            offsets: seed.damage.is_none().then_some(seed.base..seed.tail),
             seed,
             taken_by: None,
             is_removed: false,

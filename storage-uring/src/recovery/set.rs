@@ -1,5 +1,6 @@
 //! The methods of `RecoveredSet`, the result of recovery, through which each core takes its logs and segments.
 
+use std::ops::Range;
 use std::sync::PoisonError;
 
 use super::{BlindSpot, CoreEnd, Logs, RecoveredLog, RecoveredSet, RecoveryReport};
@@ -36,11 +37,11 @@ impl RecoveredSet {
         names
     }
 
-    /// Those of [`Self::log_names`] that are damaged or hold records. A deleted log holds none, wherever it begins.
-    pub fn logs_with_data(&self) -> Vec<LogName> {
+    /// Those of [`Self::log_names`] that are damaged, or whose offsets `is_unused` does not accept.
+    pub fn logs_with_data(&self, is_unused: impl Fn(&Range<u64>) -> bool) -> Vec<LogName> {
         let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
         logs.values()
-            .filter(|log| log.has_records)
+            .filter(|log| !log.offsets.as_ref().is_some_and(&is_unused))
             .filter_map(|log| log.name.clone())
             .collect()
     }
@@ -112,7 +113,7 @@ impl RecoveredSet {
     /// accepted generation, in place of keeping them open. Call it before any core opens its storage.
     pub fn note_removed(&self, is_removed: impl Fn(&LogName, u64) -> bool) {
         let mut logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
-        for log in logs.values_mut().filter(|log| !log.has_data) {
+        for log in logs.values_mut().filter(|log| log.offsets == Some(0..0)) {
             log.is_removed = (log.name.as_ref()).is_some_and(|name| is_removed(name, log.accepted));
         }
     }
@@ -170,8 +171,7 @@ impl RecoveredSet {
             name: Some(name.clone()),
             seed: self.unknown_seed(core, core_count),
             accepted: 0,
-            has_data: false,
-            has_records: false,
+            offsets: Some(0..0),
             taken_by: None,
             is_removed: false,
         });

@@ -269,7 +269,8 @@ fn a_byte_order_mark_is_no_part_of_a_key() {
 fn a_tombstone_of_rpk_is_imported_and_a_damaged_record_is_refused() {
     let brokers = start(&[]);
     let publish = "publish @one --from-json";
-    let tombstone = json!({"topic": "a", "key": "ann", "partition": 0, "offset": 7});
+    let tombstone =
+        json!({"topic": "a", "key": "ann", "timestamp": 1, "partition": 0, "offset": 7});
     let binary = json!({"key_base64": "/w==", "partition": 3, "payload_base64": "b2s="});
     succeeds(&brokers, publish, json_lines([tombstone.clone(), binary]));
     for (field, value, says) in [

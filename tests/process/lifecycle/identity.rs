@@ -367,9 +367,16 @@ async fn a_name_that_is_declared_again_starts_empty_once_its_data_is_deleted() {
     );
     set(&brokers, "stream", "shards", 2);
     assert_refused(&mut brokers, 2, remedy);
-    let mut delete = felix(&["log", "delete", "--stream=t1/default/events", "--yes"]);
-    let deleted = run(delete.arg(data_dir(&brokers, 0)), PATIENCE);
-    assert_eq!(deleted.code(), 0, "{deleted:?}");
+    let dir = data_dir(&brokers, 0);
+    let delete = |flags: &[&str]| {
+        let mut delete = felix(&["log", "delete", "--stream=t1/default/events", "--yes"]);
+        let deleted = run(delete.arg(&dir).args(flags), PATIENCE);
+        assert_eq!(deleted.code(), 0, "{deleted:?}");
+    };
+    // Retention leaves such a log: it has no records, but its offsets are in use.
+    delete(&["--next-offset=1000"]);
+    assert_refused(&mut brokers, 2, remedy);
+    delete(&[]);
     let checked = run(&mut check_config(&brokers), PATIENCE);
     assert!(
         checked.code() == 0 && !checked.stdout.contains(remedy),

@@ -12,6 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use felix_uring_engine::event_loop::shard_of;
+use felix_uring_protocol::backup::is_unused_log;
 use felix_uring_protocol::catalog::guard::{
     fingerprint, Grace, Guard, Identity, Limits, Lowered, Stored,
 };
@@ -87,7 +88,8 @@ pub(super) fn open_guard(
     let (dir, node) = (&config.data_dir, config.node_id.as_str());
     let accepted = stored_shards(recovered.accepted().into_iter());
     // A deleted log keeps its generation, but has no data to protect.
-    let mut stored = stored_shards(recovered.logs_with_data().into_iter().map(|log| (log, 0)));
+    let with_data = recovered.logs_with_data(is_unused_log);
+    let mut stored = stored_shards(with_data.into_iter().map(|log| (log, 0)));
     for (shard, generation) in accepted {
         state.note_accepted(&shard, generation);
         stored.entry(shard).and_modify(|known| *known = generation);
@@ -140,7 +142,7 @@ pub fn inspect(dir: &Path, catalog: &Catalog) -> Result<(Option<Identity>, Store
     let reader =
         Reader::open(dir, 1).map_err(|error| start_error("cannot read the logs", &error))?;
     let logs = reader.logs().into_iter();
-    let logs = logs.filter(|log| log.tail > log.base || log.damage.is_some());
+    let logs = logs.filter(|log| !is_unused_log(&(log.base..log.tail)) || log.damage.is_some());
     let logs = logs.filter_map(|log| Some((log.name?, log.accepted)));
     Ok((identity, stored_shards(logs)))
 }
