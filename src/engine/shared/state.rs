@@ -7,7 +7,7 @@ pub(super) mod catch_up;
 pub(super) mod pools;
 mod status;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -115,6 +115,7 @@ pub struct SharedState {
     pub agreement: Arc<super::SharedAgreement>,
     accepted: Mutex<HashMap<ShardId, Generation>>,
     peer_directories: Mutex<PeerDirectories>,
+    restored: Mutex<BTreeSet<ShardId>>,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -162,6 +163,7 @@ impl SharedState {
             agreement: Arc::default(),
             accepted: Mutex::new(HashMap::new()),
             peer_directories: Mutex::default(),
+            restored: Mutex::default(),
         })
     }
 
@@ -273,6 +275,15 @@ impl SharedState {
     /// The cores add what peers announce, and the control thread stores it.
     pub fn peer_directories(&self) -> MutexGuard<'_, PeerDirectories> {
         lock(&self.peer_directories)
+    }
+
+    /// With a catalog file: a restore has begun to write a shard that had no records here.
+    pub fn note_restored(&self, shard: &ShardId) {
+        lock(&self.restored).insert(shard.clone());
+    }
+
+    pub fn take_restored(&self) -> BTreeSet<ShardId> {
+        std::mem::take(&mut lock(&self.restored))
     }
 
     pub fn publish_catalog(&self, snapshot: CatalogSnapshot) {

@@ -88,6 +88,9 @@ pub(super) fn handle_request(
             cx.write_event(log, ControlEvent::Place(request.offset), Writer::Emptied)
                 .and_then(|()| cx.write_event(log, begin, Writer::Restore(ticket)))
                 .map_err(|error| refusal(&cx.metrics, &error))?;
+            if !cx.is_on_etcd() {
+                cx.state.note_restored(shard);
+            }
             Ok(None)
         }
     }

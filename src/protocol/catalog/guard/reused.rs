@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::{Guard, Identity};
+use crate::catalog::declared::title_of;
 use crate::catalog::{Catalog, ShardedSpec};
 use crate::ids::ShardId;
 
@@ -40,6 +41,13 @@ impl Guard {
     /// The titles of the names that stay closed.
     pub fn reused(&self) -> impl Iterator<Item = &String> {
         self.identity.iter().flat_map(|known| &known.reused)
+    }
+
+    /// A restore writes only names of which no replica has records, so what it leaves is no old data. Returns whether
+    /// that changes the identity.
+    pub fn on_restored(&mut self, shard: &ShardId) -> bool {
+        let known = self.identity.as_mut();
+        known.is_some_and(|known| known.removed.remove(&title_of(shard)).is_some())
     }
 
     pub(super) fn with_old_data(&self, accepted: &Catalog) -> Vec<ShardId> {

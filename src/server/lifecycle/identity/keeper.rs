@@ -130,6 +130,11 @@ impl CatalogKeeper {
         if self.state.take_catalog_request() {
             self.watch.look_soon(now);
         }
+        for shard in self.state.take_restored() {
+            if self.guard.on_restored(&shard) {
+                self.save();
+            }
+        }
         let is_due = now >= self.watch.due();
         let is_reloaded = is_due && self.reload(now);
         let mut is_changed = is_reloaded | self.hear_peers(now);
