@@ -351,8 +351,10 @@ fn draft(catalog: &SimCatalog, version: usize) -> CatalogDraft {
             name: id.name.to_string(),
             shards: 1,
             replicas: assignment.replicas.len() as u16,
-            consistency: (catalog.shards[shard].acknowledge == Acknowledge::Quorum)
-                .then(|| "quorum".into()),
+            consistency: Some(match catalog.shards[shard].acknowledge {
+                Acknowledge::Leader => "leader".into(),
+                Acknowledge::Quorum => "quorum".into(),
+            }),
             ..DraftSharded::default()
         };
         let name = |node: &usize| catalog.nodes[*node].to_string();

@@ -8,7 +8,7 @@
 //! by followers that hold the values of their round. So a replica with more values than those followers has every
 //! committed counter, and among replicas with equally many the counter log decides.
 
-use super::{ReportGate, ShardLeader, ShardSpec};
+use super::{RebuildSlots, ReportGate, ShardLeader, ShardSpec};
 use crate::machines::replication::leader::opening::LogStart;
 use crate::machines::replication::leader::verify::Standing;
 use crate::wire::internal::ReplicaLog;
@@ -90,6 +90,21 @@ impl<G: ReportGate> ShardLeader<G> {
         let mut rounds = rounds.into_iter();
         let newest = rounds.find(|ends| self.holds(place, COUNTERS, ends.counters));
         newest.map_or(0, |ends| ends.values)
+    }
+
+    /// Log `at` of the follower is due for a rebuild. Values are refilled only behind their counters, so their rebuild
+    /// must not keep the slot that the counter log waits for.
+    pub(super) fn free_slot_for_counters(
+        &mut self,
+        at: usize,
+        place: usize,
+        slots: &dyn RebuildSlots,
+    ) {
+        let values = &mut self.logs[VALUES].cursors[place];
+        let waits = at == COUNTERS && self.counter_quorum.is_some() && values.halt.is_none();
+        if waits && values.release_slot() {
+            slots.give_back();
+        }
     }
 
     /// Whether the follower's main log has this generation in its history, and so outranks a former leader's longer log.

@@ -204,6 +204,9 @@ impl<G: ReportGate> ShardLeader<G> {
         if !self.passes(self.check_request(at, follower, want)) {
             return None;
         }
+        if want == Want::Rebuild {
+            self.free_slot_for_counters(at, usize::from(follower.0), slots);
+        }
         let may_rebuild = want == Want::Rebuild
             && self.can_refill(at, usize::from(follower.0), now)
             && self.may_be_filled(at, follower)

@@ -397,7 +397,7 @@ impl<G: ReportGate> ShardLeader<G> {
             .find_map(|(applies, text)| applies.then_some(text))
     }
 
-    /// The commit offset of the shard's log at index `at`. With a catalog file only the main log has one.
+    /// The commit offset of the shard's log at index `at`. With a catalog file the logs of groups have none.
     pub fn commit_offset(&self, at: usize) -> Option<u64> {
         match (at, &self.counter_quorum) {
             (0, _) => self.mark.get(),

@@ -34,6 +34,8 @@ impl ShardLeader {
         for (log, start) in leader.logs.iter_mut().zip(logs) {
             log.own.accept_loss(in_sync.accepted_loss, &start.state);
         }
+        // The in-sync replicas hold every log, which orders them without rounds.
+        leader.counter_quorum = None;
         leader.in_sync = Some(Box::new(InSync {
             spec: in_sync,
             followers,
