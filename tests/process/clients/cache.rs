@@ -105,14 +105,14 @@ async fn refusals_say_what_happened_and_cost_nothing_else() {
     }
     // An add that overflows the counter writes nothing, and does not close the link between the brokers.
     assert_eq!(owner.add("full", i64::MAX).await, i64::MAX);
-    let closed = brokers.metric(1, "felix_connections_closed_total");
     for client in [&mut owner, &mut other] {
         let invalid = Err(refused("invalid_request", RetryClass::Fatal));
         assert_eq!(client.try_add("full", 1).await, invalid);
         assert_eq!(client.sum("full").await, Some(i64::MAX));
         assert_eq!(client.add("full", 0).await, i64::MAX);
     }
-    assert_eq!(brokers.metric(1, "felix_connections_closed_total"), closed);
+    let links = "felix_connections_opened_total{role=\"peer_dialler\"}";
+    assert_eq!(brokers.metric(1, links), 1.0);
 
     let forbidden = || Err(refused("forbidden", RetryClass::Fatal));
     for node in [0, 1] {

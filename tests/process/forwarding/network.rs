@@ -14,6 +14,7 @@ use crate::support::PATIENCE;
 
 const RECORD_BYTES: usize = 8 << 10;
 const RECORDS: usize = 4;
+const LINKS_OPENED: &str = "felix_connections_opened_total{role=\"peer_dialler\"}";
 
 fn batches() -> usize {
     let set = std::env::var("FELIX_NETWORK_BATCHES").ok();
@@ -137,10 +138,7 @@ async fn forwards_survive_loss_delay_reordering_and_doubles() {
         path["mtu_bytes"].as_u64().expect("a size") > 1400,
         "packets shrank: {path}"
     );
-    assert_eq!(
-        brokers.metric(1, "felix_connections_opened_total{role=\"peer_listener\"}"),
-        1.0
-    );
+    assert_eq!(brokers.metric(0, LINKS_OPENED), 1.0);
 }
 
 /// The current path statistics of a broker's only link.
@@ -191,8 +189,8 @@ async fn a_changed_source_port_keeps_the_link() {
         relay.change_ports();
     }
     publish_all(&mut stream, "after the last change").await;
-    let opened = "felix_connections_opened_total{role=\"peer_listener\"}";
-    assert_eq!(brokers.metric(1, opened), 1.0, "the link was made again");
+    let opened = brokers.metric(0, LINKS_OPENED);
+    assert_eq!(opened, 1.0, "the link was made again");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -206,8 +204,7 @@ async fn a_link_whose_flow_is_dropped_comes_back_from_another_port() {
         relay.cut_flows();
         stream.publish_until_taken(SECOND).await;
     }
-    let opened = "felix_connections_opened_total{role=\"peer_dialler\"}";
-    brokers.wait_metric(0, opened, 3.0);
+    brokers.wait_metric(0, LINKS_OPENED, 3.0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

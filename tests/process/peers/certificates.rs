@@ -163,9 +163,9 @@ async fn a_broker_whose_own_certificate_is_refused_says_so() {
             "{failed} attempts at node {node}"
         );
     }
-    let opened = "felix_connections_opened_total{role=\"peer_listener\"}";
+    let opened = "felix_connections_opened_total{role=\"peer_dialler\"}";
     assert_eq!(
-        brokers.metric(1, opened),
+        brokers.metric(2, opened),
         1.0,
         "the healthy link was made again"
     );

@@ -19,6 +19,17 @@ fn one_of_two() -> Brokers {
     Brokers::one_of_two(&["--client-idle-timeout-ms=6000"])
 }
 
+/// How the connection ends on which an owner announces its data directory after each start.
+const ANNOUNCEMENT_END: &str = "peer_closed";
+
+/// Two brokers, of which only the second leads a shard.
+fn ingress_and_owner(flag: &str) -> Brokers {
+    Brokers::start_with(2, |spec| {
+        spec.extra_args.push(flag.into());
+        spec.streams.retain(|stream| stream.name == SECOND);
+    })
+}
+
 /// The non-zero values of a metric family, by label.
 fn family(brokers: &Brokers, name: &str) -> BTreeMap<String, u64> {
     let text = brokers.cluster.node(0).metrics();
@@ -191,24 +202,24 @@ async fn use_link(owner: &mut ScriptedOwner, stream: &mut Stream) {
 /// A restarted peer does not know the connection, and answers with a QUIC stateless reset.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_link_whose_other_end_forgot_it_is_counted_as_reset() {
-    let mut brokers = Brokers::start_with(2, |spec| {
-        spec.extra_args.push("--peer-idle-timeout-ms=120000".into())
-    });
+    let mut brokers = ingress_and_owner("--peer-idle-timeout-ms=120000");
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
     let mut stream = client.stream(&token).await;
     stream.must_publish(SECOND, b"warm").await;
     brokers.kill_and_restart(1);
-    ends(&brokers).one_more("peer_reset").await;
+    let mut ends = ends(&brokers);
+    ends.expected.insert(ANNOUNCEMENT_END.into(), 2);
+    ends.one_more("peer_reset").await;
     stream.publish_until_taken(SECOND).await;
 }
 
 /// An unused link is closed, and both ends count that once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_link_that_is_not_used_is_counted_once_at_both_ends() {
-    let brokers = Brokers::start_with(2, |spec| {
-        spec.extra_args.push("--peer-unused-close-ms=1000".into());
-    });
+    let brokers = ingress_and_owner("--peer-unused-close-ms=1000");
+    let mut ends = ends(&brokers);
+    ends.one_more(ANNOUNCEMENT_END).await;
     let token = brokers.token();
     let client = Client::connect(&brokers, 0).await;
     client
@@ -216,7 +227,7 @@ async fn a_link_that_is_not_used_is_counted_once_at_both_ends() {
         .await
         .must_publish(SECOND, b"once")
         .await;
-    ends(&brokers).one_more("peer_idle").await;
+    ends.one_more("peer_idle").await;
     brokers.wait_metric(
         1,
         "felix_connections_closed_total{reason=\"peer_closed\"}",

@@ -342,7 +342,9 @@ impl Owner {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_breaks_a_stream_off_at_every_stage() {
     let mut brokers = Brokers::prepare_with(2, |spec| {
-        spec.extra_args.push("--peer-backoff-max-ms=50".into())
+        spec.extra_args.push("--peer-backoff-max-ms=50".into());
+        // A broker without shards announces no data directory, so every connection that it opens is a link.
+        spec.streams.retain(|stream| stream.name == SECOND);
     });
     brokers.start_node(0);
     let identity = brokers.peer_identity(1);

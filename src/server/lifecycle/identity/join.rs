@@ -106,6 +106,8 @@ impl Inquiry {
                 }
             });
             let agrees = matches!(answer, Answer::Agrees);
+            // Only withheld shards are a reason to dial a peer again soon after it has refused the connection.
+            let can_wait = self.questions.shards.is_empty() && matches!(answer, Answer::Objects(_));
             let of_directory = self
                 .questions
                 .directory
@@ -123,7 +125,11 @@ impl Inquiry {
             if agrees && directory != DirectoryAnswer::Refused {
                 return;
             }
-            std::thread::sleep(if agrees { PAUSE_AFTER_REFUSAL } else { pause });
+            std::thread::sleep(if agrees || can_wait {
+                PAUSE_AFTER_REFUSAL
+            } else {
+                pause
+            });
             pause = (pause + pause / 8).min(PAUSES.1);
         }
     }
