@@ -112,8 +112,8 @@ enum Command {
     },
     /// Workers of a consumer group poll and acknowledge, every record checked
     #[command(
-        mut_arg("stream", |arg| arg.hide_default_value(true).help("Stream of the running cluster, which keeps the records")),
-        mut_arg("addr", |arg| arg.requires("stream").conflicts_with_all(["shards", "replicas", "ack", "cores_per_broker", "broker_program"]))
+        mut_arg("stream", |arg| arg.help("Stream of the running cluster, which keeps the records; required with --addr")),
+        mut_arg("addr", |arg| arg.conflicts_with_all(["shards", "replicas", "ack", "cores_per_broker", "broker_program"]))
     )]
     Group {
         #[command(flatten)]

@@ -89,7 +89,7 @@ async fn a_deletion_is_judged_by_the_brokers_default_and_names_its_readers() {
     let letters = "the group \"g\" has 1 dead letters";
     announces(
         &operator,
-        &apply(&brokers, &with_stream("")),
+        &apply(&brokers, &with_stream("retention_age = 'default'")),
         &[
             "older than 1d are deleted",
             "holds 3 records",
@@ -175,7 +175,7 @@ fn a_removed_key_comes_back_only_on_request() {
     let earlier = file + "\nrevoked = [{ sub = 'thief', issued_before = 1 }]";
     announces(
         &operator,
-        &format!("{} --prune", apply(&brokers, &earlier)),
+        &format!("{} --prune --restore-access", apply(&brokers, &earlier)),
         &["no longer revoked"],
     );
 }

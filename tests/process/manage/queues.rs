@@ -69,7 +69,7 @@ fn each_setting_can_be_given_changed_and_removed() {
 }
 
 #[test]
-fn a_file_adds_queues_only_without_older_brokers_and_warns_of_what_it_leaves_out() {
+fn a_file_adds_queues_only_without_older_brokers_and_warns_when_it_clears_them() {
     let Some(brokers) = start(1, |_| {}) else {
         return;
     };
@@ -79,7 +79,7 @@ fn a_file_adds_queues_only_without_older_brokers_and_warns_of_what_it_leaves_out
     let queues = plain.replace("[[stream]]\n", "[[stream]]\nkeep_for = ['g']\n");
     let file = brokers.cluster.dir().join("streams.toml");
     let apply = format!("apply {} --yes", file.display());
-    std::fs::write(&file, queues).unwrap();
+    std::fs::write(&file, &queues).unwrap();
 
     // It is not registered, but may only be cut off from etcd.
     let mut node = brokers.etcd().keys().unwrap()["node/node-1"].clone();
@@ -96,7 +96,7 @@ fn a_file_adds_queues_only_without_older_brokers_and_warns_of_what_it_leaves_out
     for name in [S0, JOBS] {
         assert_eq!(queue(&operator, name)["keep_for"], json!(["g"]));
     }
-    std::fs::write(&file, plain).unwrap();
+    std::fs::write(&file, queues.replace("['g']", "[]")).unwrap();
     let warnings = operator.json(&apply)["warnings"].to_string();
     assert!(warnings.contains("no longer kept"), "{warnings}");
     assert!(queue(&operator, JOBS).is_null());

@@ -99,7 +99,7 @@ fn a_removal_is_done_only_when_no_broker_can_acknowledge_writes() {
     relay.cut();
     assert_eq!(try_publish(&brokers, "alone", "r"), Some(0));
     assert_eq!(put_if(&brokers, "a", "absent".into()), Some(0));
-    operator.change(&format!("remove {ALONE}"));
+    operator.change(&format!("remove {ALONE} --now"));
     assert_eq!(try_publish(&brokers, "alone", "r"), None);
     operator.change(&format!("remove {VALUES}"));
     assert_eq!(put_if(&brokers, "b", "absent".into()), None);
@@ -118,7 +118,7 @@ fn a_removal_is_done_only_when_no_broker_can_acknowledge_writes() {
         let line = format!("{line} --yes --wait --timeout 1s");
         operator.is_refused(&line, 1, "not finished");
     };
-    waits(&format!("remove {S0}"));
+    waits(&format!("remove {S0} --now"));
     waits(&format!("create {S0} --replicas 1"));
     assert!(operator.wait_attention("removal_pending")["detail"]
         .to_string()
@@ -157,7 +157,7 @@ fn offsets_and_versions_of_an_earlier_use_match_nothing() {
     let mut saved = fill(2);
     for _ in 0..2 {
         for name in [S0, VALUES] {
-            operator.change(&format!("remove {name}"));
+            operator.change(&format!("remove {name} --now"));
             operator.change(&format!("create {name} --replicas 1"));
         }
         let (offset, version) = std::mem::replace(&mut saved, fill(2));

@@ -236,6 +236,7 @@ async fn a_newer_data_format_is_status_2() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleting_a_name_empties_all_its_logs_and_no_other() {
+    const SECOND_USE: u64 = 10_000_000_000_000;
     let mut brokers =
         Brokers::start_with(1, |spec| spec.caches = vec![replicated(CACHE, 1, "leader")]);
     publish(&brokers, 0..3).await;
@@ -267,7 +268,7 @@ async fn deleting_a_name_empties_all_its_logs_and_no_other() {
         "stream/t1/default/second/0 0 5 stays\n"
     );
     brokers.start_node(0);
-    publish(&brokers, 0..1).await;
+    publish(&brokers, SECOND_USE..SECOND_USE + 1).await;
     assert_eq!(
         CacheClient::connect(&brokers, 0).await.get("key").await,
         None
