@@ -82,16 +82,13 @@ pub(super) fn read_whole(input: impl Read) -> Result<Vec<u8>, String> {
 /// An error continues "line 7".
 fn key_before<'a>(delimiter: &[u8], line: &'a [u8]) -> Result<&'a [u8], String> {
     let line = without_byte_order_mark(line);
-    if let Some(end) = memchr::memmem::find(line, delimiter) {
-        return Ok(&line[..end]);
-    }
-    let remedy = if line.trim_ascii().is_empty() {
-        "remove blank lines"
-    } else {
-        "correct the line or --key-delimiter"
+    let Some(end) = memchr::memmem::find(line, delimiter) else {
+        let delimiter = String::from_utf8_lossy(delimiter);
+        return Err(format!(
+            "lacks the key delimiter {delimiter:?}; correct the line or --key-delimiter"
+        ));
     };
-    let delimiter = String::from_utf8_lossy(delimiter);
-    Err(format!("lacks the key delimiter {delimiter:?}; {remedy}"))
+    Ok(&line[..end])
 }
 
 impl Splitter {
@@ -166,7 +163,7 @@ impl Splitter {
         self.sort(&[self.decode(line)?])
     }
 
-    /// `None` for a blank line of JSON. An error names the first line that is not sorted yet.
+    /// `None` for a blank line of JSON or of keyed text. An error names the first line that is not sorted yet.
     fn decode<'a>(&self, line: &'a [u8]) -> Result<Option<Line<'a>>, String> {
         let number = self.lines_done + 1;
         self.check(line)
@@ -191,6 +188,8 @@ impl Splitter {
                 return Ok(None);
             };
             record
+        } else if self.is_text() && without_byte_order_mark(line).trim_ascii().is_empty() {
+            return Ok(None);
         } else {
             Line {
                 payload: line.into(),

@@ -173,7 +173,7 @@ impl Publish {
     }
 }
 
-/// What the producers were given. Blank lines of JSON are no records.
+/// What the producers were given. Blank lines of JSON or of keyed text are no records.
 #[derive(Default)]
 struct Taken {
     records: u64,

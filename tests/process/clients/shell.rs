@@ -243,7 +243,9 @@ fn publishing_stops_at_a_line_without_its_key_delimiter() {
         copied,
         &["line 1 lacks"],
     );
-    assert_eq!(succeeds(&brokers, "consume @one", ""), "ann,1\nbob,1\n");
+    succeeds(&brokers, publish, "\ndee,1\n \r\n\n");
+    let stored = succeeds(&brokers, "consume @one", "");
+    assert_eq!(stored, "ann,1\nbob,1\ndee,1\n");
 }
 
 #[test]
