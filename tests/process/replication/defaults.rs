@@ -7,6 +7,7 @@ use storage_uring::LogKind;
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::cache_client::{CacheClient, CACHE};
 use crate::support::replica_set::{assign, client, wait_open, wait_open_at, Log};
+use crate::support::{within, PATIENCE};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_replicas_acknowledge_neither_records_nor_counters_from_one_disk() {
@@ -21,15 +22,30 @@ async fn three_replicas_acknowledge_neither_records_nor_counters_from_one_disk()
     });
     wait_open(&brokers, 0, Log::of(LogKind::Stream, FIRST)).await;
     wait_open(&brokers, 0, Log::of(LogKind::Cache, CACHE)).await;
+    let mut cache = CacheClient::connect(&brokers, 0).await;
+    assert_eq!(cache.sum("n").await, None);
     (1..3).for_each(|node| brokers.kill(node));
     let (_client, mut stream) = client(&brokers, 0).await;
     let outcome = stream.publish(FIRST, b"alone").await;
     assert!(matches!(outcome, PublishOutcome::Failed(_)), "{outcome:?}");
-    let added = CacheClient::connect(&brokers, 0)
-        .await
-        .try_add("n", 1)
-        .await;
+    let added = cache.try_add("n", 1).await;
     assert!(added.is_err(), "{added:?}");
+    let sum = cache.try_sum("n").await;
+    assert!(sum.is_err(), "a sum that only the leader holds: {sum:?}");
+
+    // A get needs no add before it, also after a restart with one follower dead.
+    brokers.start_node(1);
+    brokers.kill_and_restart(0);
+    wait_open(&brokers, 0, Log::of(LogKind::Cache, CACHE)).await;
+    let mut cache = CacheClient::connect(&brokers, 0).await;
+    let sum = within(PATIENCE, "the sum", async {
+        loop {
+            if let Ok(sum) = cache.try_sum("n").await {
+                return sum;
+            }
+        }
+    });
+    assert_eq!(sum.await, Some(1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

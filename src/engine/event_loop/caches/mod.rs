@@ -181,8 +181,7 @@ impl Caches {
                 self.answer_lookup(cx, Done { end, ..done }, &request.key, found)
             }
             Served::Absent => self.answer(cx, done, CacheReply::Value(None)),
-            Served::Sum(sum) if cx.is_on_etcd() => self.answer(cx, done, CacheReply::Sum(sum)),
-            Served::Sum(sum) => cx.reply(ticket, Ok(Response::Cache(CacheReply::Sum(sum)))),
+            Served::Sum(sum) => self.answer(cx, done, CacheReply::Sum(sum)),
             Served::Write(staged) => {
                 self.write(cx, log, generation, staged, Some((ticket, is_versioned)))
             }
