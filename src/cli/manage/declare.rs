@@ -23,7 +23,9 @@ use super::nesting::refuse_nested;
 use super::queue::QueueFlags;
 use super::restore::refuse_restoring;
 use super::session::{expect_state, seconds, size_up_to, Consent, Plan};
-use super::sharded::{change, create, default_replicas, pending, Outdated};
+use super::sharded::{
+    change, create, default_replicas, pending, pending_on_live_brokers, Outdated,
+};
 use super::shards::fixed_width;
 use super::tenant::TenantSettings;
 use super::Result;
@@ -221,11 +223,15 @@ impl Create {
         for warning in names.into_iter().filter_map(catalog::padding_warning) {
             tracing::warn!("{warning}");
         }
-        self.consent.run(
-            out,
-            |view| self.plan(view),
-            |view| self.declaration.pending(view),
-        )
+        self.consent
+            .run(out, |view| self.plan(view), |view| self.pending(view))
+    }
+
+    fn pending(&self, view: &View) -> usize {
+        match (&self.declaration.name, self.declaration.sharding.replicas) {
+            (Subject::Sharded(name), None) => pending_on_live_brokers(view, name),
+            _ => self.declaration.pending(view),
+        }
     }
 
     fn plan(&self, view: &View) -> Result<Plan> {

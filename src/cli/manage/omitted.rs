@@ -60,6 +60,8 @@ impl<'a> Table<'a> {
     }
 
     pub(super) fn complete_existing(&mut self, wanted: &mut Spec, old: &Spec) {
+        self.keep("shards", &mut wanted.shards, old.shards);
+        self.keep("routing", &mut wanted.routing, old.routing);
         self.keep("replicas", &mut wanted.replicas, old.replicas);
         let level = old.wanted_consistency();
         let level = level.after_resize(old.replicas, wanted.replicas);

@@ -201,13 +201,24 @@ fn note_deletions(plan: &mut Plan, view: &View, name: &Name, spec: &Spec, effect
 
 /// The shards of a name that are not yet as declared.
 pub(super) fn pending(view: &View, name: &Name) -> usize {
+    pending_up_to(view, name, usize::MAX)
+}
+
+/// [`pending`] for a user who has not asked for a number of replicas, and need not wait for brokers that are down.
+pub(super) fn pending_on_live_brokers(view: &View, name: &Name) -> usize {
+    let live = view.nodes.keys().filter(|node| view.is_active(node));
+    pending_up_to(view, name, live.count())
+}
+
+fn pending_up_to(view: &View, name: &Name, most_replicas: usize) -> usize {
     if view.fence(name).is_some() {
         return removal::pending(view, |it| it == name);
     }
     view.specs.get(name).map_or(0, |spec| {
+        let wanted = most_replicas.min(spec.replicas.into());
         let ready = view
             .shards_of(name)
-            .filter(|(_, state)| !is_moving(state) && state.replicas.len() >= spec.replicas.into());
+            .filter(|(_, state)| !is_moving(state) && state.replicas.len() >= wanted);
         let ready = if spec.defers_quorum() {
             0
         } else {

@@ -118,7 +118,7 @@ fn what_a_file_leaves_out_protects_as_before_and_new_names_get_three_replicas() 
     let value = |key: &str| brokers.etcd().keys().unwrap()[key].clone();
     let jobs = || value("spec/stream/shop/n/jobs");
 
-    apply("replicas = 1");
+    apply("replicas = 1\nshards = 2\nrouting = 'jump_hash'");
     let plain = value("spec/stream/shop/n/plain");
     assert!(
         plain["replicas"] == 3 && plain["consistency"] == "quorum",

@@ -193,7 +193,9 @@ async fn writes_go_on_while_raised_replicas_are_filled_and_then_need_a_majority(
     });
     insist(&brokers, publish()).await;
 
-    brokers.start_all();
+    brokers.start_node(1);
+    operator.change("create stream/t1/default/beside-a-dead-broker");
+    brokers.start_node(2);
     operator.change(&format!("set {JOBS} --replicas 3"));
     let spec = &brokers.etcd().keys().unwrap()[&format!("spec/{JOBS}")];
     assert_eq!(spec["consistency"], "quorum", "{spec}");
