@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::str::FromStr;
 
 use felix_uring_client::{request, Client, Fault};
+use felix_uring_protocol::backup::is_first_offset;
 use felix_uring_protocol::catalog::etcd::removal::OFFSET_STEP;
 use felix_uring_protocol::wire::client::messages::{OffsetForTime, OffsetValue, StreamRecords};
 use time::format_description::well_known::Rfc3339;
@@ -107,7 +108,7 @@ impl Position {
     ) -> Result<u64> {
         let offset = self.locate(client, shard, bounds).await?;
         match self {
-            Self::Offset(0) if !has_deleted_below(bounds.start) => Ok(bounds.start),
+            Self::Offset(0) if is_first_offset(bounds.start) => Ok(bounds.start),
             Self::Offset(_) if offset < bounds.start => {
                 Err(deleted_offsets(client, shard, offset..bounds.start))
             }
@@ -115,11 +116,6 @@ impl Position {
             Self::Earliest | Self::Latest | Self::Offset(_) => Ok(offset),
         }
     }
-}
-
-/// A stream that is restored or created again begins at a multiple of [`OFFSET_STEP`], without having lost anything.
-fn has_deleted_below(start: u64) -> bool {
-    !start.is_multiple_of(OFFSET_STEP)
 }
 
 /// The error for a reader that needs `offsets`, where the shard begins at their end.
@@ -144,7 +140,7 @@ async fn check_time(client: &Client, shard: u32, at_us: u64, found: u64) -> Resu
     // Asked after the search, because retention may have moved the start during it.
     let start = client.log_start(shard).await?;
     let keeps_older_record = found > start.offset;
-    if keeps_older_record || !has_deleted_below(start.offset) {
+    if keeps_older_record || is_first_offset(start.offset) {
         return Ok(found.max(start.offset));
     }
     let first = client.read_request(shard, start.offset..u64::MAX, 1);

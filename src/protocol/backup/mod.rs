@@ -23,7 +23,7 @@ pub use manifest::{log_directory, totals, Gap, Manifest, Notes, SavedLog, SavedS
 pub use pins::{Pins, UNPINNED};
 pub use rebase::{rebase_groups, TimeLimit};
 pub use renumber::{
-    is_unused_log, last_of_use, renumber, start_after_deletion, start_of_next_use,
+    is_first_offset, is_unused_log, last_of_use, renumber, start_after_deletion, start_of_next_use,
     start_of_restore, start_of_use,
 };
 

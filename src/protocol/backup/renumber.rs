@@ -15,6 +15,10 @@ use crate::machines::group::progress::Progress;
 use crate::machines::stream::shifted_copy;
 use crate::wire::internal::ReplicaLog;
 
+/// Restores begin at multiples of this within their range, by which a reader knows a shard that has lost no records. It
+/// is a prime, so that trims at round numbers miss it.
+const RESTORE_STEP: u64 = 100_003;
+
 /// The last offset that a use of a name may have given out, if it began at `first_offset`.
 #[doc(hidden)]
 pub fn last_of_use(first_offset: u64) -> u64 {
@@ -37,7 +41,15 @@ pub fn start_of_next_use(offset: u64) -> Option<u64> {
 /// After the loss of a cluster, nobody knows of the restores and uses since the last backup, and they may have taken the
 /// same range. So the clock chooses the place in the lower half of that range, with one offset for each microsecond.
 pub fn start_of_restore(highest: u64, now_us: u64) -> Option<u64> {
-    Some(start_of_next_use(highest)? + now_us % (OFFSETS_PER_USE / 2))
+    let place = now_us % (OFFSETS_PER_USE / 2);
+    Some(start_of_next_use(highest)? + place - place % RESTORE_STEP)
+}
+
+/// Whether a name that is created, emptied by hand or restored may begin at `offset`.
+pub fn is_first_offset(offset: u64) -> bool {
+    let is_restore =
+        offset >= OFFSETS_PER_USE && (offset % OFFSETS_PER_USE).is_multiple_of(RESTORE_STEP);
+    offset.is_multiple_of(OFFSET_STEP) || is_restore
 }
 
 /// Whether a log with these offsets has had no record since it was created or deleted. A log that retention has emptied

@@ -8,6 +8,7 @@ use serde_json::json;
 use storage_uring::LogKind;
 
 use super::{on_etcd, read, with_streams, Backups};
+use crate::clients::shell::succeeds;
 use crate::etcd::harness::start;
 use crate::manage::Operator;
 use crate::support::brokers::{Brokers, FIRST};
@@ -89,6 +90,8 @@ async fn clusters_that_know_nothing_of_each_other_restore_one_backup_to_differen
             let answer = call(&mut s, FIRST, read(offset + 1)).await;
             assert!(answer["reason"].is_string(), "{answer}");
         }
+        let replayed = succeeds(&target, &format!("consume @{FIRST} --from 1h"), "");
+        assert_eq!(replayed, "record\n");
         let version = put(&target, "late").await;
         assert!(!versions.contains(&version), "{version}");
         versions.push(version);
@@ -218,13 +221,20 @@ fn a_restore_that_raises_the_replicas_to_three_means_quorum() {
         spec.streams = vec![
             replicated("one", 1, "leader"),
             replicated("three", 3, "leader"),
+            replicated("rising", 3, "leader"),
         ];
     }) else {
         return;
     };
+    // As during a raise of its replicas, which stays unfinished because no majority of seven has joined.
+    let key = "spec/stream/t1/default/rising";
+    let mut rising = on_etcd.etcd().keys().unwrap()[key].clone();
+    (rising["replicas"], rising["becomes_quorum"]) = (7.into(), true.into());
+    on_etcd.etcdctl(&format!("put /felix-uring/{key} {rising}"));
     let mut backups = Backups::of(&on_etcd);
     backups.create("");
     let cases = [
+        ("@rising --replicas 3", "quorum"),
         ("@one --replicas 3", "quorum"),
         ("@one --replicas 3 --consistency leader", "leader"),
         ("@one --replicas 2", "leader"),

@@ -9,6 +9,6 @@ mod keys;
 mod protocol;
 mod quotas;
 mod reclaim;
-mod shell;
+pub(crate) mod shell;
 mod subscriptions;
 mod trim;

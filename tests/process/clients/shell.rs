@@ -50,7 +50,7 @@ fn shell(brokers: &Brokers, line: &str, input: impl AsRef<[u8]>) -> Ran {
 }
 
 #[track_caller]
-fn succeeds(brokers: &Brokers, line: &str, input: impl AsRef<[u8]>) -> String {
+pub(crate) fn succeeds(brokers: &Brokers, line: &str, input: impl AsRef<[u8]>) -> String {
     let ran = shell(brokers, line, input);
     assert_eq!(ran.code(), 0, "{line}: {ran:?}");
     ran.stdout

@@ -4,7 +4,9 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use felix_uring_protocol::backup::{restore_name, start_of_use, totals, Footprint, SavedShard};
+use felix_uring_protocol::backup::{
+    is_first_offset, restore_name, start_of_use, totals, Footprint, SavedShard,
+};
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::etcd::removal::OFFSET_STEP;
 use felix_uring_protocol::catalog::etcd::values::{Spec, TenantKeys};
@@ -67,6 +69,7 @@ impl Item<'_> {
     pub(super) fn saved_start(&self, base: u64) -> u64 {
         match self.backup.catalog.specs[&self.source].first_offset {
             // A catalog file does not record where a use began.
+            0 if is_first_offset(base) => base,
             0 => base - base % OFFSET_STEP,
             declared => start_of_use(base).max(declared.min(base)),
         }
@@ -236,7 +239,7 @@ impl<'a> Restore<'a> {
         }
         let replicas = args.replicas.unwrap_or(spec.wanted_replicas());
         let resized = spec
-            .consistency
+            .wanted_consistency()
             .after_resize(spec.wanted_replicas(), replicas);
         spec.consistency = args.consistency.unwrap_or(resized);
         // The other later fields describe the saved cluster, not the stream.
