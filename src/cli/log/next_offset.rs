@@ -63,8 +63,8 @@ impl Placement {
             Fate::Emptied { first_offset } => Ok(after(first_offset)),
             Fate::Unknown(reason) => Err(CommandError::usage(format!(
                 "the next offset of {log} is unclear, because {reason}; nothing was changed\n\
-                 to have another replica refill this one, add --next-offset 0\n\
-                 to empty the shard, add --next-offset {} here, and delete its other replicas too",
+                 to empty the shard, add --next-offset {} here, and delete its other replicas too\n\
+                 to have another replica refill this one, add --next-offset 0",
                 after(0)
             ))),
         }
@@ -99,7 +99,8 @@ impl Placement {
         let declared = identity.layout.names.get(&title);
         match declared.and_then(|shape| shape.shards.get(shard.shard as usize)) {
             Some(placed) if placed.leader() != identity.node => Fate::ContinuedElsewhere,
-            Some(placed) if placed.replicas.len() > 1 => {
+            // The followers of a name that was declared again have nothing but old data to refill it with.
+            Some(placed) if placed.replicas.len() > 1 && !identity.is_reused(&title) => {
                 Fate::Unknown("this broker led the shard when it stopped, and has followers")
             }
             _ => Fate::Emptied { first_offset: 0 },

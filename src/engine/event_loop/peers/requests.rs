@@ -113,8 +113,8 @@ impl<H: Host> PeerStream<'_, H> {
             Ok(Extension::Directory {
                 correlation,
                 storage,
-                is_established,
-            }) => return self.take_directory(correlation, Id(storage), is_established),
+                is_accepted,
+            }) => return self.take_directory(correlation, Id(storage), is_accepted),
             Ok(Extension::MultiPublishProbe(id) | Extension::HandlePublishProbe(id)) => {
                 return self.send(&publish_ok_frame(id, Offset(1), Offset(0)));
             }
@@ -180,7 +180,7 @@ impl<H: Host> PeerStream<'_, H> {
         self.send(&replicate_ok_frame(id, Offset(0)));
     }
 
-    fn take_directory(&mut self, id: CorrelationId, storage: Id, is_established: bool) {
+    fn take_directory(&mut self, id: CorrelationId, storage: Id, is_accepted: bool) {
         let peer = self.conn.peer_name();
         if self.cx.routes.node_by_id(&peer).is_none() {
             let refusal = (
@@ -189,11 +189,11 @@ impl<H: Host> PeerStream<'_, H> {
             );
             return self.refuse(Kind::ReplicateRecords, id, refusal);
         }
-        let is_known =
-            self.cx
-                .state
-                .peer_directories()
-                .on_announced(&peer, storage, is_established);
+        let is_known = self
+            .cx
+            .state
+            .peer_directories()
+            .on_announced(&peer, storage, is_accepted);
         if is_known {
             self.send(&replicate_ok_frame(id, Offset(0)));
         } else {

@@ -72,6 +72,9 @@ pub struct Identity {
     standing: Standing,
     #[serde(default)]
     peers: PeerDirectories,
+    /// Streams and caches whose only replica of a shard may be in another directory of this broker (CAT-5).
+    #[serde(default)]
+    missing: BTreeSet<String>,
     /// Streams and caches that stay closed because of the data of their earlier use (CAT-6).
     #[serde(default)]
     reused: BTreeSet<String>,
@@ -280,6 +283,7 @@ impl Guard {
         known.cluster.name = name;
         let before = std::mem::replace(&mut known.layout, Layout::of(next));
         known.unconfirmed &= !known.joined || before == known.layout;
+        known.note_unreplicated(&before);
         known.filling = if is_file {
             known.filling_in(&before, next)
         } else {
@@ -399,7 +403,7 @@ impl Guard {
     /// An operator has overridden the guard, which opens every shard of the accepted catalog.
     pub fn on_override(&mut self) {
         self.join();
-        self.establish();
+        self.accept_directory();
         self.identity.get_or_insert_default().reused.clear();
     }
 

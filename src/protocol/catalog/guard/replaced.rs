@@ -1,26 +1,30 @@
 //! Notices that a broker runs on another data directory than before, as when its disk is not mounted (CAT-5).
 //!
 //! A replicated shard is protected by its followers. An unreplicated one would open empty, so a broker that leads any
-//! tells its peers the storage id of its directory. They remember it, and object to a new directory with another id.
+//! tells its peers the storage id of its directory. They remember it, and object to a directory with another id, until
+//! an operator accepts that one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::Guard;
+use super::{Guard, Identity};
 use crate::catalog::etcd::values::Id;
-use crate::catalog::{Catalog, NodeInfo};
+use crate::catalog::layout::{Layout, Shape};
+use crate::catalog::{Catalog, NodeInfo, ShardedSpec};
 use crate::ids::ShardId;
 
 /// Whether a data directory is the one that has its broker's unreplicated shards.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Standing {
-    /// No peer has objected to it, or an operator has accepted it.
+    /// No peer has objected to it.
     #[default]
     Established,
     /// It was empty at its first start, and some peers have yet to answer.
     New,
+    /// It takes the place of any other directory, which some peers have yet to learn.
+    Accepted,
     /// A peer remembers another directory of this broker.
     Replacement,
 }
@@ -30,10 +34,10 @@ pub(super) enum Standing {
 pub struct PeerDirectories(BTreeMap<String, Id>);
 
 impl PeerDirectories {
-    /// Returns false if `peer` had another directory. That one stays remembered until the new one is established.
-    pub fn on_announced(&mut self, peer: &str, storage: Id, is_established: bool) -> bool {
+    /// Returns false if `peer` had another directory. That one stays remembered until the new one is accepted.
+    pub fn on_announced(&mut self, peer: &str, storage: Id, is_accepted: bool) -> bool {
         let known = self.0.entry(peer.to_owned()).or_insert(storage);
-        if is_established {
+        if is_accepted {
             *known = storage;
         }
         *known == storage
@@ -63,14 +67,33 @@ pub(super) struct Announcement {
     is_wait_over: bool,
 }
 
+impl Identity {
+    /// Remembers the names that the layout `before` gave to this broker alone, while their records may be in another
+    /// directory. More replicas would only copy the empty logs.
+    pub(super) fn note_unreplicated(&mut self, before: &Layout) {
+        if self.standing != Standing::Replacement {
+            self.missing.clear();
+            return;
+        }
+        let is_alone = |shape: &Shape| {
+            let mut shards = shape.shards.iter();
+            shards.any(|shard| shard.replicas.len() == 1 && shard.holds(&self.node))
+        };
+        let alone = before.names.iter().filter(|(_, shape)| is_alone(shape));
+        let titles = BTreeSet::from_iter(alone.map(|(title, _)| title.clone()));
+        self.missing.extend(titles);
+    }
+}
+
 impl Guard {
     pub(super) fn standing(&self) -> Standing {
         let known = self.identity.as_ref();
         known.map_or(Standing::New, |known| known.standing)
     }
 
-    pub fn is_established(&self) -> bool {
-        self.standing() == Standing::Established
+    /// Whether the peers are to remember this directory in place of any other.
+    pub fn is_accepted(&self) -> bool {
+        self.standing() == Standing::Accepted
     }
 
     /// Whether unreplicated shards stay closed for the moment, because the peers may yet object to this directory.
@@ -99,8 +122,10 @@ impl Guard {
 
     pub fn on_directory_answer(&mut self, accepted: &Catalog, peer: &str, answer: DirectoryAnswer) {
         self.announcement.answers.insert(peer.to_owned(), answer);
-        if answer == DirectoryAnswer::KnowsAnother && !self.is_established() {
+        if !self.is_accepted() && answer == DirectoryAnswer::KnowsAnother {
             self.identity.get_or_insert_default().standing = Standing::Replacement;
+        } else if self.is_accepted() && self.untold(accepted).is_empty() {
+            self.identity.get_or_insert_default().standing = Standing::Established;
         }
         self.establish_if_unopposed(accepted);
     }
@@ -108,6 +133,10 @@ impl Guard {
     pub(super) fn establish_if_unopposed(&mut self, accepted: &Catalog) {
         if self.standing() != Standing::New {
             return;
+        }
+        if self.unreplicated(accepted).is_empty() {
+            // No earlier directory has records that only this broker could serve.
+            return self.accept_directory();
         }
         let untold = self.untold(accepted).into_iter();
         let answers = untold.map(|peer| {
@@ -126,9 +155,9 @@ impl Guard {
         }
     }
 
-    /// An operator has accepted this directory, so the peers must learn that it replaces any other.
-    pub(super) fn establish(&mut self) {
-        self.identity.get_or_insert_default().standing = Standing::Established;
+    /// The peers must learn that this directory replaces any other.
+    pub(super) fn accept_directory(&mut self) {
+        self.identity.get_or_insert_default().standing = Standing::Accepted;
         self.announcement.answers.clear();
     }
 
@@ -138,11 +167,16 @@ impl Guard {
 
     /// The shards whose records may be in another directory of this broker.
     pub(super) fn maybe_elsewhere(&self, accepted: &Catalog) -> Vec<ShardId> {
-        if self.standing() == Standing::Replacement || self.awaits_objections() {
-            self.unreplicated(accepted)
-        } else {
-            Vec::new()
+        if self.standing() != Standing::Replacement && !self.awaits_objections() {
+            return Vec::new();
         }
+        let known = self.identity.as_ref();
+        let is_missing =
+            |spec: &ShardedSpec| known.is_some_and(|known| known.missing.contains(&spec.title()));
+        let names = Vec::from_iter(accepted.sharded.iter().map(is_missing));
+        self.led_where(accepted, |at, _, assignment| {
+            assignment.replicas.len() == 1 || names[at]
+        })
     }
 
     pub(super) fn replacement_refusal(&self, accepted: &Catalog) -> Option<String> {
@@ -152,7 +186,8 @@ impl Guard {
             .filter(|_| self.standing() == Standing::Replacement)?;
         Some(format!(
             "the other brokers know {} by another data directory, so its {} unreplicated shards, such as {first}, \
-             stay closed; mount the disk and restart the broker, or open them empty with `felix-uring catalog accept`",
+             stay closed; restart the broker on that directory, or give its records up and serve this one with \
+             `felix-uring catalog accept`",
             self.node,
             shards.len()
         ))

@@ -31,6 +31,11 @@ impl Identity {
         reused.map(ShardedSpec::title).collect()
     }
 
+    /// Whether the name with this title stays closed because of its old data.
+    pub fn is_reused(&self, title: &str) -> bool {
+        self.reused.contains(title)
+    }
+
     /// Whether `catalog` declares a name that would stay closed if this directory has data of it.
     pub fn may_hold_old_data(&self, catalog: &Catalog) -> bool {
         !self.reused_in(catalog).is_empty()

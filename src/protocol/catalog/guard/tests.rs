@@ -61,9 +61,9 @@ fn a_new_directory_opens_once_each_peer_has_answered_or_is_silent() {
     guard.on_directory_answer(&catalog, "b", Remembered);
     assert!(!is_open(&guard, &catalog));
     guard.on_directory_answer(&catalog, "c", Silent);
-    assert!(is_open(&guard, &catalog) && !guard.is_established());
+    assert!(is_open(&guard, &catalog) && guard.standing() == Standing::New);
     guard.on_directory_answer(&catalog, "c", Refused);
-    assert!(guard.is_established());
+    assert_eq!(guard.standing(), Standing::Established);
     assert_eq!(guard.untold(&catalog).len(), 1, "c may be upgraded");
 }
 
@@ -82,10 +82,35 @@ fn one_objection_closes_a_directory_until_an_operator_accepts_it() {
     guard.on_override();
     assert!(is_open(&guard, &catalog) && guard.refusals(&catalog).is_empty());
     assert_eq!(guard.untold(&catalog).len(), 2);
+    guard.on_directory_answer(&catalog, "b", Remembered);
+    assert!(restarted(&guard, &[shard()], &catalog).is_accepted());
+    guard.on_directory_answer(&catalog, "c", Remembered);
+    assert!(!guard.is_accepted());
 }
 
 #[test]
-fn only_an_established_directory_replaces_the_remembered_one() {
+fn a_directory_that_returns_after_another_was_accepted_is_closed() {
+    let catalog = alone(1);
+    let mut guard = started(None, &[shard()], &catalog);
+    assert!(is_open(&guard, &catalog) && !guard.is_accepted());
+    guard.on_directory_answer(&catalog, "b", KnowsAnother);
+    assert!(!is_open(&guard, &catalog));
+}
+
+#[test]
+fn more_replicas_do_not_open_a_shard_whose_records_are_in_another_directory() {
+    let mut guard = started(None, &[], &alone(1));
+    guard.on_directory_answer(&alone(1), "b", KnowsAnother);
+    let raised = file(2, KEY, Some("['a', 'b', 'c']"));
+    guard.accept(&raised, MonoTime::ZERO);
+    let mut guard = restarted(&guard, &[], &raised);
+    assert!(!is_open(&guard, &raised));
+    guard.on_override();
+    assert!(is_open(&guard, &raised));
+}
+
+#[test]
+fn only_an_accepted_directory_replaces_the_remembered_one() {
     let mut peers = PeerDirectories::default();
     assert!(peers.on_announced("a", Id(1), false));
     assert!(!peers.on_announced("a", Id(2), false));

@@ -279,7 +279,7 @@ pub enum Extension {
         correlation: CorrelationId,
         storage: u64,
         /// The directory takes the place of any other that the receiver remembers for the sender.
-        is_established: bool,
+        is_accepted: bool,
     },
 }
 
@@ -349,7 +349,7 @@ impl Extension {
             ExtensionKind::Directory => Self::Directory {
                 correlation,
                 storage: fields.u64("storage")?,
-                is_established: fields.flag("established")?,
+                is_accepted: fields.flag("accepted")?,
             },
             ExtensionKind::Fence => Self::Fence {
                 correlation,
@@ -478,11 +478,11 @@ impl Extension {
             Self::Directory {
                 correlation,
                 storage,
-                is_established,
+                is_accepted,
             } => {
                 head.put_u64(correlation.0);
                 head.put_u64(*storage);
-                head.put_u8(u8::from(*is_established));
+                head.put_u8(u8::from(*is_accepted));
                 ExtensionKind::Directory
             }
             Self::Fence {

@@ -80,7 +80,7 @@ impl CatalogKeeper {
         let mut keeper = Self {
             node: config.node_id.clone(),
             dir: dir.clone(),
-            storage: membership::storage_id(dir)?,
+            storage: membership::directory_id(dir)?,
             writer: DirWriter::start(dir.clone())?,
             grace: config.retention_grace,
             state: Arc::clone(state),
@@ -244,7 +244,7 @@ impl CatalogKeeper {
         let directory = (!untold.is_empty()).then(|| Extension::Directory {
             correlation: ANNOUNCEMENT,
             storage: self.storage.0,
-            is_established: self.guard.is_established(),
+            is_accepted: self.guard.is_accepted(),
         });
         let mut peers = [untold, self.guard.awaited(catalog)].concat();
         peers.sort_by_key(|peer| &peer.node_id);

@@ -38,14 +38,19 @@ pub(crate) fn forget(dir: &Path) -> io::Result<()> {
     remove(&dir.join(CATALOG))
 }
 
-/// The directory's uuid seeds every checksum and cannot change, so [`disown`] adds to it.
-pub(crate) fn storage_id(dir: &Path) -> Result<Id, ServeError> {
+/// The start of the directory's uuid.
+pub(super) fn directory_id(dir: &Path) -> Result<Id, ServeError> {
     let what = "cannot read the storage id";
     let meta = Meta::read(&Layout::new(dir)).map_err(|error| start_error(what, &error))?;
     let uuid = meta
         .ok_or_else(|| start_error(what, &"the file meta is missing"))?
         .uuid;
-    let mut id: [u8; 8] = std::array::from_fn(|at| uuid[at]);
+    Ok(Id(u64::from_be_bytes(std::array::from_fn(|at| uuid[at]))))
+}
+
+/// The directory's uuid seeds every checksum and cannot change, so [`disown`] adds to it.
+pub(crate) fn storage_id(dir: &Path) -> Result<Id, ServeError> {
+    let mut id = directory_id(dir)?.0.to_be_bytes();
     let salt = read_if_present(&dir.join(DISOWNED))?.unwrap_or_default();
     for (byte, salt) in id.iter_mut().zip(salt) {
         *byte ^= salt;

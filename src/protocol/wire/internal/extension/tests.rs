@@ -98,7 +98,7 @@ fn our_own_kinds_round_trip_and_no_shorter_body_decodes() {
         Extension::Directory {
             correlation,
             storage: 7,
-            is_established: true,
+            is_accepted: true,
         },
         Extension::GroupNames {
             correlation,

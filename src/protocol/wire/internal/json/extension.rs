@@ -89,9 +89,9 @@ fn to_json(kind: ExtensionKind, message: &Extension) -> Value {
         Extension::GroupNames { names, .. } => json!({"names": to_hex(names)}),
         Extension::Directory {
             storage,
-            is_established,
+            is_accepted,
             ..
-        } => json!({"storage": storage.to_string(), "established": is_established}),
+        } => json!({"storage": storage.to_string(), "accepted": is_accepted}),
         Extension::Fence { shard, log, .. } => {
             json!({"shard": shard_to_json(shard), "log": log.code()})
         }
