@@ -175,6 +175,21 @@ async fn one_disk_acknowledges_nothing_as_quorum() {
     assert_eq!(insist(&brokers, publish()).await["offset"], stored);
 }
 
+#[test]
+fn a_create_with_the_default_replicas_finishes_beside_a_dead_broker() {
+    let Some(mut brokers) = start(3, |spec| spec.extra_args.push("--catalog-lease-s=5".into()))
+    else {
+        return;
+    };
+    brokers.kill(2);
+    eventually("the end of its registration", || {
+        brokers.etcdctl("get /felix-uring/live/node-3")["kvs"].is_null()
+    });
+    Operator::of(&brokers).change(&format!("create {JOBS}"));
+    let spec = &brokers.etcd().keys().unwrap()[&format!("spec/{JOBS}")];
+    assert_eq!(spec["replicas"], 3, "{spec}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_go_on_while_raised_replicas_are_filled_and_then_need_a_majority() {
     let Some(mut brokers) = start(3, |spec| {
@@ -193,9 +208,7 @@ async fn writes_go_on_while_raised_replicas_are_filled_and_then_need_a_majority(
     });
     insist(&brokers, publish()).await;
 
-    brokers.start_node(1);
-    operator.change("create stream/t1/default/beside-a-dead-broker");
-    brokers.start_node(2);
+    brokers.start_all();
     operator.change(&format!("set {JOBS} --replicas 3"));
     let spec = &brokers.etcd().keys().unwrap()[&format!("spec/{JOBS}")];
     assert_eq!(spec["consistency"], "quorum", "{spec}");
