@@ -28,7 +28,7 @@ fn a_restore_trusts_a_removed_key_only_when_told_to() {
     assert!(!advice.contains("the saved key"), "{advice}");
     operator.change("remove tenant/t1");
     backups.is_refused("restore", 2, "would trust the removed key \"k1\" again");
-    assert!(brokers.etcd().keys().unwrap().get("tenant/t1").is_none());
+    assert!(!brokers.etcd().keys().unwrap().contains_key("tenant/t1"));
     warns(&backups.run("restore --restore-access"), &["key \"k1\""]);
 }
 

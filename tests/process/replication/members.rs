@@ -38,6 +38,9 @@ async fn a_shard_without_followers_records_its_generation_before_its_records() {
     publish(&mut stream, "alone", 5).await;
     // Add followers, which are sent the records that the leader wrote alone.
     assign(&brokers, "stream", NAME, 6, &[0, 1, 2]);
+    // The shard opens once more when the followers are filled.
+    brokers.wait_log(0, "consistency is now \"quorum\"");
+    brokers.wait_fresh_status(0).await;
     wait_open(&brokers, 0, LOG).await;
     // This leader wrote all the records as the only replica, so they are committed and readable without a new write.
     let seen = read_all(&brokers, 0, NAME, 15).await;
