@@ -205,7 +205,7 @@ fn a_stream_is_removed_and_declared_again() {
     let (mut last, _) = publish(&brokers, "old");
     for (record, replicas) in [("a", 3), ("b", 1), ("c", 1), ("d", 3)] {
         let before = brokers.shard("s0").generation;
-        operator.change(&format!("remove {S0}"));
+        operator.change(&format!("remove {S0} --now"));
         operator.change(&format!(
             "create {S0} --replicas {replicas} --consistency quorum"
         ));
