@@ -66,7 +66,8 @@ async fn assert_owner_is_refused(
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let attempts = owner.attempts.load(std::sync::atomic::Ordering::Relaxed);
-    assert!(attempts <= 2, "{attempts} handshakes");
+    // One of them announces the data directory.
+    assert!(attempts <= 3, "{attempts} handshakes");
     let failed = format!("felix_handshakes_failed_total{{reason=\"{reason}\"}}");
     brokers.wait_metric(0, &failed, 1.0);
     brokers.wait_log(0, words);
@@ -158,8 +159,9 @@ async fn a_broker_whose_own_certificate_is_refused_says_so() {
     let reason = "felix_handshakes_failed_total{reason=\"peer_tls\"}";
     for node in [0, 1] {
         let failed = brokers.metric(node, reason);
+        // Two of them may announce data directories.
         assert!(
-            (1.0..=3.0).contains(&failed),
+            (1.0..=5.0).contains(&failed),
             "{failed} attempts at node {node}"
         );
     }
