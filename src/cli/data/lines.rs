@@ -217,6 +217,8 @@ impl Splitter {
     fn key_of<'a>(&'a self, record: &'a Line) -> Result<Option<&'a [u8]>, String> {
         Ok(match &self.keys {
             Keys::Fixed(key) => key.as_deref().map(without_byte_order_mark),
+            // A key only selects the shard, so with one shard no line can go astray.
+            Keys::Before(_) if self.layout.shards == 1 => None,
             Keys::Before(delimiter) => Some(key_before(delimiter, &record.payload)?),
             Keys::OfShards(keys) => Some(match &record.destination {
                 Destination::Key(key) => key,

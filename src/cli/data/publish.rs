@@ -46,7 +46,7 @@ pub(crate) struct Publish {
     /// The key of all records, which selects their shard
     #[arg(long)]
     key: Option<OsString>,
-    /// Each line's key is what stands before this text (\t is a tab), which every line must have. The record keeps its key
+    /// Each line's key is what stands before this text (\t is a tab), which every line must have if the stream has several shards. The record keeps its key
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["key", "file"], value_parser = NonEmptyStringValueParser::new())]
     key_delimiter: Option<String>,
     /// Read lines as `consume --json` prints them. Without a key flag, each record goes by its key, shard or partition

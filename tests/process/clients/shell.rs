@@ -230,7 +230,7 @@ fn a_copy_keeps_each_key_in_one_shard_or_publishes_nothing() {
 #[test]
 fn publishing_stops_at_a_line_without_its_key_delimiter() {
     let brokers = start(&[]);
-    let publish = "publish @one --key-delimiter ,";
+    let publish = "publish @two --key-delimiter ,";
     let says = ["line 2 lacks the key delimiter", "nothing from line 2 on"];
     fails(&brokers, publish, "ann,1\nann;2\nann,3\n", &says);
     fails(&brokers, publish, "bob,1\nbob", &says);
@@ -244,8 +244,13 @@ fn publishing_stops_at_a_line_without_its_key_delimiter() {
         &["line 1 lacks"],
     );
     succeeds(&brokers, publish, "\ndee,1\n \r\n\n");
-    let stored = succeeds(&brokers, "consume @one", "");
-    assert_eq!(stored, "ann,1\nbob,1\ndee,1\n");
+    let stored = succeeds(&brokers, "consume @two", "");
+    let mut stored = Vec::from_iter(stored.lines());
+    stored.sort_unstable();
+    assert_eq!(stored, ["ann,1", "bob,1", "dee,1"]);
+
+    succeeds(&brokers, "publish @one --key-delimiter ,", "ann;1\nbob,2\n");
+    assert_eq!(succeeds(&brokers, "consume @one", ""), "ann;1\nbob,2\n");
 }
 
 #[test]
