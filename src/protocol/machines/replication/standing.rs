@@ -49,6 +49,7 @@ pub enum Standing {
 struct Target {
     named_at: MonoTime,
     generation: Generation,
+    base: u64,
     tail: u64,
     commit: u64,
 }
@@ -70,6 +71,7 @@ impl Comparison {
         self.target = Some(Target {
             named_at: now,
             generation: answer.generation,
+            base: answer.base,
             tail: answer.tail,
             commit: answer.commit,
         });
@@ -95,8 +97,11 @@ impl Comparison {
             Some(_) => return Standing::Unconfirmed,
             None => {}
         }
+        // A leader whose records have all been trimmed has none to compare, however long the follower waits.
+        let is_emptied = target.base > 0 && target.base == target.tail;
+        let emptied_at = (is_emptied && own.durable_tail == target.tail).then_some(target.tail);
         // A leader sends nothing for an empty companion log.
-        let matched = own.matched.or((!own.is_main).then_some(0));
+        let matched = own.matched.or(emptied_at).or((!own.is_main).then_some(0));
         let is_fresh = now.since(target.named_at) <= TARGET_LIFETIME;
         let held = matched.unwrap_or(own.durable_tail);
         match target.tail.saturating_sub(held) {
@@ -150,6 +155,30 @@ mod tests {
             comparison.on_answer(at(0), &answer(generation, Some(100)));
             let after = comparison.standing(at(now), PeerRole::Leader, own);
             assert_eq!([before, after], [Unconfirmed, expected], "{own:?}");
+        }
+    }
+
+    #[test]
+    fn a_log_that_ends_where_the_emptied_log_of_its_leader_does_needs_no_comparison() {
+        for (base, own_tail, is_main, expected) in [
+            (100, 100, true, CaughtUp),
+            (100, 100, false, CaughtUp),
+            (99, 100, true, Unconfirmed),
+            (100, 90, true, Lacking { records: 10 }),
+            (100, 110, true, Unconfirmed),
+        ] {
+            let mut comparison = Comparison::default();
+            let answer = FetchAnswer {
+                base,
+                ..answer(2, Some(100))
+            };
+            comparison.on_answer(at(0), &answer);
+            let own = Holding {
+                is_main,
+                ..holding(own_tail, None)
+            };
+            let standing = comparison.standing(at(1), PeerRole::Leader, own);
+            assert_eq!(standing, expected, "{base} {own:?}");
         }
     }
 
