@@ -276,6 +276,41 @@ fn a_stalled_in_sync_replica_is_replaced_by_one_write() {
     }
 }
 
+/// Appends up to `tail`, which only c takes. Returns after how many milliseconds the leader proposes to replace b.
+fn ms_until_b_is_replaced(rig: &mut Rig, tail: u64) -> usize {
+    rig.append(MAIN, tail);
+    rig.serve(C);
+    let waited = (1..10_000).find(|_| {
+        rig.pass(1);
+        !rig.proposals.is_empty()
+    });
+    rig.store();
+    assert_eq!((rig.named(), rig.commit()), ("c".into(), Some(tail)));
+    waited.unwrap()
+}
+
+#[test]
+fn a_drained_follower_replaces_a_silent_one_at_once_unless_that_keeps_stalling() {
+    let with_c_drained = || {
+        let mut rig = Rig::three();
+        rig.lead.leader.on_planned_change(PlannedChange {
+            departing: vec![node("c")],
+            ..PlannedChange::default()
+        });
+        rig
+    };
+    let mut rig = with_c_drained();
+    assert_eq!(ms_until_b_is_replaced(&mut rig, 110), 100);
+    rig.serve(B);
+    rig.store();
+    assert_eq!(rig.named(), "b");
+    assert_eq!(ms_until_b_is_replaced(&mut rig, 120), 2100);
+
+    let mut rig = with_c_drained();
+    rig.are_busy = true;
+    assert_eq!(ms_until_b_is_replaced(&mut rig, 110), 4000);
+}
+
 #[test]
 fn a_follower_that_is_behind_is_not_named_early() {
     let mut rig = Rig::three();

@@ -33,6 +33,10 @@ impl Probation {
         self.ends_at = Some(now + LENGTHS[self.relapses]);
     }
 
+    pub(super) fn has_stalled_lately(&self, now: MonoTime) -> bool {
+        self.ends_at.is_some_and(|end| now < end + RELAPSE)
+    }
+
     /// When the probation ends, if it lasts at `now`.
     pub(super) fn end(&self, now: MonoTime) -> Option<MonoTime> {
         self.ends_at.filter(|end| now < *end)

@@ -50,8 +50,8 @@ pub(super) struct Progress {
     /// How long the records of this round lingered for the other followers.
     head_start: Duration,
     pub probation: Probation,
-    /// While `is_slow`: when the follower last took a record, or else became slow.
-    advanced_at: MonoTime,
+    /// While `is_slow`: when the follower counts as stuck, unless it takes a record before.
+    stuck_at: MonoTime,
 }
 
 impl ShippedLog {
@@ -182,7 +182,7 @@ impl<G: ReportGate> ShardLeader<G> {
             let progress = &mut follower.progress;
             let held = (has_answered && !needs_refill).then_some(held);
             if progress.is_slow && held > progress.held {
-                progress.advanced_at = now;
+                progress.stuck_at = now + set.spec.patience * BUSY_FACTOR;
             }
             progress.held = held;
             progress.is_failing = is_failing;
@@ -201,8 +201,8 @@ impl InSync {
     /// Whether a slow follower takes no records at all.
     pub(super) fn has_stuck_follower(&mut self, now: MonoTime) -> bool {
         let slow = self.followers.iter().filter(|it| it.progress.is_slow);
-        let longest_idle = slow.map(|it| it.progress.advanced_at).min();
-        longest_idle.is_some_and(|at| self.is_due(at + self.spec.patience * BUSY_FACTOR, now))
+        let first = slow.map(|it| it.progress.stuck_at).min();
+        first.is_some_and(|at| self.is_due(at, now))
     }
 
     fn watch_for_stall(&mut self, place: usize, now: MonoTime, heard_at: impl Fn() -> MonoTime) {
@@ -221,8 +221,14 @@ impl InSync {
         if self.is_due(since + patience, now) && self.is_due(limit(), now) {
             let progress = &mut self.followers[place].progress;
             progress.is_slow = true;
+            // A distant follower falls silent at every write. It must not bring a drained broker back each time.
+            let is_silent = now >= heard_at() + patience;
+            progress.stuck_at = if is_silent && !progress.probation.has_stalled_lately(now) {
+                now
+            } else {
+                now + patience * BUSY_FACTOR
+            };
             progress.probation.on_stall(now);
-            progress.advanced_at = now;
         }
     }
 }
