@@ -24,7 +24,7 @@ use crate::data::print::Record;
 /// How long the poll of a worker with one shard waits, and so how long a stop can take.
 const POLL_WAIT_MS: u64 = 250;
 /// How long an idle worker waits for work before it looks again. It has then noticed a leader that is cut off.
-const IDLE_WAIT_MS: u64 = 10_000;
+const IDLE_WAIT: Duration = Duration::from_secs(10);
 /// A worker of more shards only pauses, since its waits would use up the QUIC streams of a connection.
 const MAX_WAITING_SHARDS: u32 = 4096;
 /// The least time between two looks at a shard grows with the number of shards: a worker makes at most 500 a second,
@@ -46,6 +46,7 @@ impl Worker<'_> {
     pub(super) async fn fetch(&self, shard: u32) {
         let mut end = None;
         let mut progress = GroupProgress::default();
+        let mut retries_due = None;
         loop {
             let drain = async |broker: &Connection, outage: &Outage| {
                 self.drain(broker, outage, shard, &mut end).await
@@ -56,14 +57,19 @@ impl Worker<'_> {
             if self.follows {
                 join(
                     self.pause(SHORTEST_PAUSE),
-                    Box::pin(self.wait_for_work(shard)),
+                    Box::pin(self.wait_for_work(shard, IDLE_WAIT)),
                 )
                 .await;
                 continue;
             }
             self.shared.wait_until_settled(shard).await;
-            if let Some(due) = self.shared.with(|claims| claims.take_due(shard)) {
-                tokio::time::sleep_until(due.into()).await;
+            retries_due = retries_due.max(self.shared.with(|claims| claims.take_due(shard)));
+            if let Some(due) = retries_due {
+                match Box::pin(self.wait_for_retries(shard, due)).await {
+                    Ok(true) => {}
+                    Ok(false) => retries_due = None,
+                    Err(fault) => return self.shared.fail(fault),
+                }
                 continue;
             }
             match Box::pin(self.is_held_up(shard, end.unwrap_or(0), &mut progress)).await {
@@ -74,20 +80,36 @@ impl Worker<'_> {
         }
     }
 
+    /// Waits at the broker for the records that this worker has given back, since an operator may shorten their delays or
+    /// discard them. They are all available by `due`. Returns false once one more look at the shard is enough.
+    async fn wait_for_retries(&self, shard: u32, due: Instant) -> Attempt<bool> {
+        let left = due.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Ok(false);
+        }
+        let info: GroupInfo = self.client.call(shard, &self.describe(shard)).await?;
+        if info.owed > 0 {
+            let wait = self.wait_for_work(shard, left.min(IDLE_WAIT));
+            join(self.pause(SHORTEST_PAUSE), wait).await;
+        }
+        Ok(info.owed > 0)
+    }
+
     async fn pause(&self, at_least: Duration) {
         tokio::time::sleep(at_least.max(PAUSE_PER_SHARD * self.shard_count)).await;
     }
 
-    /// Returns when the shard may have work. Whatever goes wrong, the next look finds out.
-    async fn wait_for_work(&self, shard: u32) {
+    /// Returns when the shard may have work, or after `longest`. Whatever goes wrong, the next look finds out.
+    async fn wait_for_work(&self, shard: u32, longest: Duration) {
         let mut poll = self.poll_request(shard, 0);
-        (poll.wait_ms, poll.request_id) = (IDLE_WAIT_MS, shard.into());
+        poll.wait_ms = longest.as_millis() as u64;
+        poll.request_id = shard.into();
         let wait = async |broker: &Connection, _: &Outage| {
             let _ = broker.wait_for_group(poll.request_id, encode(&poll)?).await;
             Ok(())
         };
         if self.shard_count <= MAX_WAITING_SHARDS {
-            let patience = Duration::from_millis(2 * IDLE_WAIT_MS);
+            let patience = longest + IDLE_WAIT;
             let _ = tokio::time::timeout(patience, self.client.at_leader(shard, wait)).await;
         }
     }
