@@ -7,6 +7,7 @@ use felix_uring::wire::client::messages::{
     StartAt,
 };
 use felix_uring::wire::client::{encode_message, Answer, RetryClass};
+use felix_uring_protocol::wire::client::later::{self, GroupSkip};
 
 use super::brokers::Brokers;
 use super::client::{Client, Stream};
@@ -183,6 +184,12 @@ impl GroupClient {
     pub async fn redrive(&mut self, offset: u64) -> Result<(), Refused> {
         let request = request!(self, GroupRedrive { offset: offset });
         settled(self.ask(&request).await)
+    }
+
+    /// Finishes any record without delivering it.
+    pub async fn skip(&mut self, offset: u64) -> Result<(), Refused> {
+        let request = request!(self, GroupSkip { offset: offset });
+        settled(self.ask(&later::wrap(GroupSkip::TYPE, &request)).await)
     }
 
     /// Removes a record from the group's dead letters without delivering it again.

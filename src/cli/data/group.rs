@@ -56,7 +56,7 @@ pub(crate) enum Group {
     /// Deliver dead letters again, with all their attempts
     #[command(after_help = HELP)]
     Redrive(Chosen),
-    /// Remove dead letters without delivering them
+    /// Remove dead letters, or with --offset any unfinished record, without delivering them
     #[command(after_help = HELP)]
     Discard(Chosen),
     /// Forget a group's position and dead letters
@@ -261,9 +261,8 @@ impl Named {
             // A group that is only named in keep-for has no position yet.
             let exists = it.committed.is_some() || it.dead_letters > 0 || listed.is_some();
             let position = it.committed.unwrap_or(0).max(oldest);
-            let redriven = listed.as_ref().map_or(0, |listed| listed.redriven);
-            let lost = listed.map_or(0, |listed| listed.lost);
-            let lag = it.tail.saturating_sub(position) + redriven;
+            let lost = listed.as_ref().map_or(0, |listed| listed.lost);
+            let lag = listed.map_or(it.tail.saturating_sub(position), |listed| listed.lag);
             let row = json!({
                 "shard": shard, "position": it.committed, "end": it.tail, "lag": lag,
                 "in_flight": it.in_flight, "owed": it.owed, "dead_letters": it.dead_letters, "lost": lost,

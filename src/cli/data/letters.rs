@@ -5,10 +5,11 @@ use std::io::Write;
 
 use clap::{ArgGroup, Args};
 use felix_uring_client::{request, Client, Connection, Fault, Lookup, Outage};
+use felix_uring_protocol::wire::client::later::{self, GroupSkip};
 use felix_uring_protocol::wire::client::messages::{
     CacheOk, GroupDeadLetterList, GroupDeadLetters, GroupDiscard, GroupRedrive, StreamRecord,
 };
-use felix_uring_protocol::wire::client::ErrorCode;
+use felix_uring_protocol::wire::client::{ErrorCode, Message};
 use futures_util::{stream, StreamExt, TryStreamExt};
 use serde_json::{json, Value};
 
@@ -31,7 +32,7 @@ type Letter = (u32, u64);
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("letters").required(true))]
 pub(crate) struct Chosen {
-    /// The dead letter at this offset; needs --shard if the stream has several
+    /// The record at this offset; needs --shard if the stream has several
     #[arg(long, value_name = "N", group = "letters")]
     offset: Option<u64>,
     /// All dead letters, or all of --shard
@@ -183,7 +184,14 @@ impl Chosen {
     }
 
     async fn change(&self, client: &Client, change: Change) -> Result<Output> {
-        let letters = self.letters(client).await?;
+        let chosen = self.record(client)?;
+        let mut letters = self.named.letters(client).await?;
+        if let Some(record) = chosen {
+            if !letters.contains(&record) {
+                return self.change_unlisted(client, change, record).await;
+            }
+            letters = vec![record];
+        }
         let by_shard = letters.chunk_by(|a, b| a.0 == b.0);
         let row =
             |of_shard: &[Letter]| json!({ "shard": of_shard[0].0, "dead_letters": of_shard.len() });
@@ -200,24 +208,56 @@ impl Chosen {
         Ok(output)
     }
 
-    async fn letters(&self, client: &Client) -> Result<Vec<Letter>> {
+    /// The shard and offset that `--offset` names.
+    fn record(&self, client: &Client) -> Result<Option<Letter>> {
         let shards = client.shards(self.named.target.shard)?;
         if self.offset.is_some() && shards.len() > 1 {
             return Err(CommandError::usage(
                 "each shard has offsets of its own, so --offset needs --shard",
             ));
         }
-        let mut letters = self.named.letters(client).await?;
-        if let Some(offset) = self.offset {
-            letters.retain(|letter| letter.1 == offset);
-            if letters.is_empty() {
-                return Err(CommandError::failed(format!(
-                    "offset {offset} of shard {} is no dead letter of this group; see `felix-uring group dead-letters`",
-                    shards.start
-                )));
-            }
+        Ok(self.offset.map(|offset| (shards.start, offset)))
+    }
+
+    /// A record that is no dead letter can only be discarded. The plan shows it, since no listing has.
+    async fn change_unlisted(
+        &self,
+        client: &Client,
+        change: Change,
+        (shard, offset): Letter,
+    ) -> Result<Output> {
+        if change == Change::Redrive {
+            return Err(CommandError::failed(format!(
+                "offset {offset} of shard {shard} is no dead letter of this group; see `felix-uring group dead-letters`"
+            )));
         }
-        Ok(letters)
+        let record = content_of(client, (shard, offset)).await?.text();
+        let rows = [json!({ "shard": shard, "offset": offset, "record": record })];
+        let table = (&["shard", "offset", "record"][..], &rows[..]);
+        let title = self.named.change("discard 1 unfinished record of");
+        let skip = self.skip(client, (shard, offset));
+        self.consent.run(&title, table, "yes", skip).await
+    }
+
+    async fn skip(&self, client: &Client, (shard, offset): Letter) -> Result<()> {
+        let request = request!(
+            client,
+            GroupSkip {
+                stream,
+                shard,
+                group: self.named.group.clone(),
+                offset,
+                request_id: 0
+            }
+        );
+        let request = later::wrap(GroupSkip::TYPE, &request);
+        match client.call::<CacheOk>(shard, &request).await {
+            Ok(_) => Ok(()),
+            Err(Fault::Unsupported) => Err(CommandError::failed(format!(
+                "the leader of shard {shard} can discard only dead letters; upgrade it to 0.8.0"
+            ))),
+            Err(fault) => Err(fault.into()),
+        }
     }
 
     async fn apply_all(

@@ -179,6 +179,7 @@ async fn only_the_owner_serves_groups_and_only_to_authorised_clients() {
     assert_eq!(reader.poll(1, 0).await, [(0, 1)]);
     assert_eq!(reader.dead_letter(0).await, Ok(()));
     assert_eq!(reader.redrive(0).await, forbidden);
+    assert_eq!(reader.skip(1).await, forbidden);
     assert_eq!(reader.delete().await.map(|_| ()), forbidden);
     let publisher = perms(&["stream.publish:*"]);
     let mut publisher = GroupClient::connect_with(&brokers, 1, SECOND, publisher).await;

@@ -20,6 +20,7 @@ use felix_uring_protocol::machines::group::{
 };
 use felix_uring_protocol::wire::client::later::{
     CountedGroupPage, GroupDefaults, GroupDefaultsView, GroupList, GroupProbe, GroupRelease,
+    GroupSkip,
 };
 use felix_uring_protocol::wire::client::messages::{
     CacheOk, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupPosition,
@@ -53,7 +54,7 @@ struct Parsed {
 /// Splits a message into what all of them have and its operation.
 macro_rules! parsed {
     ($m:ident, $action:ident, $op:expr) => {
-        Ok(Parsed {
+        Parsed {
             tenant_id: $m.tenant_id,
             namespace: $m.namespace,
             stream: $m.stream,
@@ -62,13 +63,13 @@ macro_rules! parsed {
             request_id: $m.request_id,
             action: Action::$action,
             op: GroupWork::from($op),
-        })
+        }
     };
 }
 
 impl Parsed {
     fn of(request: Request, principal: &str, session: u64) -> Result<Self, Refusal> {
-        match request {
+        let parsed = match request {
             Request::GroupPoll(m) => {
                 let member = match m.consumer {
                     Some(consumer) => Some(member(principal, &consumer, session)?),
@@ -138,8 +139,9 @@ impl Parsed {
                     GroupWork::Probe { probe, visibility }
                 )
             }
-            _ => Err(invalid("not a group request")),
-        }
+            _ => return Err(invalid("not a group request")),
+        };
+        Ok(parsed)
     }
 }
 
@@ -173,19 +175,21 @@ impl<H: Host> Stream<'_, H> {
         identity: &Identity,
         m: GroupRelease,
     ) -> Result<(), Refusal> {
-        let parsed = Parsed {
-            tenant_id: m.tenant_id,
-            namespace: m.namespace,
-            stream: m.stream,
-            shard: m.shard,
-            group: m.group,
-            request_id: m.request_id,
-            action: Action::GroupConsume,
-            op: GroupWork::Release {
-                offset: m.offset,
-                attempts: m.attempts,
-            },
+        let release = GroupWork::Release {
+            offset: m.offset,
+            attempts: m.attempts,
         };
+        let parsed = parsed!(m, GroupConsume, release);
+        self.start_group(routes, identity, Requested::OneShotAtLeader, parsed)
+    }
+
+    pub(super) fn skip_record(
+        &mut self,
+        routes: &RouteTable,
+        identity: &Identity,
+        m: GroupSkip,
+    ) -> Result<(), Refusal> {
+        let parsed = parsed!(m, GroupManage, GroupWork::Skip { offset: m.offset });
         self.start_group(routes, identity, Requested::OneShotAtLeader, parsed)
     }
 

@@ -54,6 +54,7 @@ impl<H: Host> Stream<'_, H> {
                 self.subscribe(routes, identity, class, &subscribe, Some(Offset(end)))
             }
             LaterRequest::GroupRelease(claim) => self.release_claim(routes, identity, claim),
+            LaterRequest::GroupSkip(skip) => self.skip_record(routes, identity, skip),
             LaterRequest::GroupDefaults(query) => {
                 self.answer_group_defaults(routes, identity, &query)
             }

@@ -115,6 +115,9 @@ pub enum GroupWork {
         offset: u64,
         attempts: u32,
     },
+    Skip {
+        offset: u64,
+    },
     /// A poll for no records that waits, until a poll for some might get one.
     Wait(std::time::Duration),
     Probe {

@@ -207,7 +207,7 @@ impl Groups {
         let may_create = is_poll
             || matches!(
                 request.op,
-                GroupWork::Wait(_) | GroupWork::Op(GroupOp::Seek { .. })
+                GroupWork::Wait(_) | GroupWork::Skip { .. } | GroupWork::Op(GroupOp::Seek { .. })
             );
         let is_new = |running: &mut Running| !running.machine.exists();
         if may_create && self.get_mut(&key).is_some_and(is_new) {
@@ -228,6 +228,7 @@ impl Groups {
                 GroupWork::Release { offset, attempts } => {
                     group.on_release(now, number, offset, attempts)
                 }
+                GroupWork::Skip { offset } => group.on_skip(now, number, offset),
                 GroupWork::Wait(wait) => group.on_wait(now, number, wait),
                 GroupWork::Probe { probe, visibility } => {
                     group.on_probe(now, number, probe, visibility, request.room)

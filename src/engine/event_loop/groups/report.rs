@@ -1,6 +1,7 @@
 //! Lists the consumer groups of shards with their lag and dead letters, also those whose consumers have gone.
 
 use std::collections::BTreeSet;
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 use felix_uring_protocol::ids::ShardId;
@@ -95,13 +96,16 @@ impl Groups {
             let is_listed = kept.contains(*name) || self.losses.of_unread(log, name) > 0;
             is_listed && self.is_unread(&logs, shard, name)
         });
-        let names = self.groups_in(&logs, shard).map(|group| group.name());
-        let names = names.chain(unread);
-        let mut page = Vec::from_iter(names.filter(|name| *name > after));
-        let next = (page.len() > PAGE_GROUPS)
-            .then(|| page.select_nth_unstable(PAGE_GROUPS - 1).1.to_string());
-        page.truncate(PAGE_GROUPS);
+        // One name more than a page shows that another page follows.
+        let stored = Vec::from_iter(logs.names_after(after).take(PAGE_GROUPS + 1));
+        let last = stored.get(PAGE_GROUPS).copied();
+        let names = (Excluded(after), last.map_or(Unbounded, Excluded));
+        let unstored = self.unstored_in(&logs, shard, names);
+        let unread = unread.filter(|name| *name > after);
+        let mut page = Vec::from_iter(stored.into_iter().chain(unstored).chain(unread));
         page.sort_unstable();
+        let next = (page.len() > PAGE_GROUPS).then(|| page[PAGE_GROUPS - 1].to_owned());
+        page.truncate(PAGE_GROUPS);
         let listed = |name| {
             let group = logs.group(name);
             let mut listed = CountedGroup::new(name, group.lag(), group.dead_letters());

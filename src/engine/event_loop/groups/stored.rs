@@ -1,6 +1,7 @@
 //! Finds the groups of a shard without loading their machines: those in its logs, and those that have yet to poll it.
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use felix_uring_protocol::catalog::etcd::removal::OFFSET_STEP;
@@ -94,11 +95,22 @@ impl Groups {
         logs: &'a GroupLogs<'a>,
         shard: &ShardId,
     ) -> impl Iterator<Item = StoredGroup<'a>> {
-        let running = self.shards.get(shard).into_iter().flatten();
-        let unstored = running
-            .filter(|(name, running)| running.machine.has_members() && !logs.has_group(name));
-        logs.groups()
-            .chain(unstored.map(|(name, _)| logs.group(name)))
+        let unstored = self.unstored_in(logs, shard, (Bound::Unbounded, Bound::Unbounded));
+        logs.groups().chain(unstored.map(|name| logs.group(name)))
+    }
+
+    /// The shard's groups among `names` that have a member, but no stored position.
+    pub(super) fn unstored_in<'a>(
+        &'a self,
+        logs: &'a GroupLogs<'a>,
+        shard: &ShardId,
+        names: (Bound<&'a str>, Bound<&'a str>),
+    ) -> impl Iterator<Item = &'a str> {
+        let groups = self.shards.get(shard).into_iter();
+        let running = groups.flat_map(move |groups| groups.range::<str, _>(names));
+        running
+            .filter(|(name, running)| running.machine.has_members() && !logs.has_group(name))
+            .map(|(name, _)| &**name)
     }
 
     /// Whether a group of the stream has yet to poll this shard, where it will begin at the oldest record.

@@ -87,7 +87,8 @@ impl LogIndex {
     /// The state of a log that starts at `base`, before its first record is read.
     pub fn new(log: CacheLog, base: u64) -> Self {
         match log {
-            CacheLog::Values | CacheLog::Cursors => Self::Values(CacheIndex::new(base)),
+            CacheLog::Values => Self::Values(CacheIndex::new(base)),
+            CacheLog::Cursors => Self::Values(CacheIndex::of_cursors(base)),
             CacheLog::DeadLetters => Self::Values(CacheIndex::of_dead_letters(base)),
             CacheLog::Counters => Self::Counters(CounterIndex::new(base)),
         }

@@ -4,9 +4,10 @@
 //! that offset. The driver bounds their memory: [`CacheIndex::evict`] drops the oldest, and a get of an
 //! evicted value returns the offset to read it from.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
 use std::num::NonZeroU64;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -101,6 +102,8 @@ pub struct CacheIndex {
     scan: Option<Scan>,
     /// Only for a dead-letter log, in which each key names a consumer group: a map from each group to its keys.
     letters: Option<Letters>,
+    /// Only for a cursor log: its keys in order, so that a page of a listing need not visit all groups.
+    groups: Option<BTreeSet<Box<str>>>,
     copies_keep_versions: bool,
     /// The sum of the wall clock's jumps since the index was created. Expiry times in memory exclude these jumps, so
     /// `own_time` subtracts the sum from a clock reading.
@@ -121,6 +124,21 @@ impl CacheIndex {
             letters: Some(Letters::default()),
             ..Self::new(base)
         }
+    }
+
+    pub(super) fn of_cursors(base: u64) -> Self {
+        Self {
+            groups: Some(BTreeSet::new()),
+            ..Self::new(base)
+        }
+    }
+
+    /// In a cursor log: the groups whose names sort after `after`, ascending.
+    pub(crate) fn groups_after<'a>(&'a self, after: &'a str) -> impl Iterator<Item = &'a str> {
+        let later = (Bound::Excluded(after), Bound::Unbounded);
+        let groups = self.groups.iter();
+        let names = groups.flat_map(move |groups| groups.range::<str, _>(later));
+        names.map(|name| &**name)
     }
 
     /// In a dead-letter log, whose keys name a consumer group: the keys of `group`, and any malformed keys.
@@ -551,6 +569,8 @@ impl CacheIndex {
         self.add_expiry(expires_at_ms, offset, key);
         if let Some(old) = self.entries.insert(key, entry) {
             self.forget(key, &old);
+        } else if let Some(groups) = &mut self.groups {
+            groups.insert(key.into());
         }
         if let Some(letters) = &mut self.letters {
             letters.insert(key, &value);
@@ -563,6 +583,9 @@ impl CacheIndex {
             self.forget(key, &entry);
             if let Some(letters) = &mut self.letters {
                 letters.remove(key);
+            }
+            if let Some(groups) = &mut self.groups {
+                groups.remove(key);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! An operator's requests: redrive or discard a dead letter; seek, describe or delete a consumer group.
+//! An operator's requests: redrive or discard a dead letter; skip a record; seek, describe or delete a consumer group.
 
 use storage_uring::offsets::Offsets;
 
@@ -6,6 +6,7 @@ use super::machine::{DeliveryState, Group};
 use super::settle::EntryWrite;
 use super::{GroupInfo, GroupRefusal, GroupReply, SeekTo};
 use crate::machines::cache::CacheFailure;
+use crate::machines::MonoTime;
 
 /// The most dead-letter deletes in flight while a group is being deleted.
 const DELETE_QUANTUM: usize = 64;
@@ -61,6 +62,48 @@ impl Group {
         self.write_entry(offset, EntryWrite::Discard { waiter: ticket });
     }
 
+    /// Finishes any one record without delivering it, and answers once that is durable.
+    #[doc(hidden)]
+    pub fn on_skip(&mut self, now: MonoTime, ticket: u64, offset: u64) {
+        self.last_asked = now;
+        self.lapse(now);
+        if let Err(refusal) = self.skip(ticket, offset) {
+            self.answer(ticket, Err(refusal));
+        }
+        self.run_polls(now);
+    }
+
+    fn skip(&mut self, ticket: u64, offset: u64) -> Result<(), GroupRefusal> {
+        if self.deleting.is_some() || self.entry_writes.contains_key(&offset) {
+            return Err(GroupRefusal::Busy);
+        }
+        if self.dead.contains(&offset) {
+            self.write_entry(offset, EntryWrite::Discard { waiter: ticket });
+            return Ok(());
+        }
+        if self.redriven.contains_key(&offset) {
+            self.set_state(offset, DeliveryState::Writing);
+            self.write_entry(offset, EntryWrite::Finish { waiter: ticket });
+            return Ok(());
+        }
+        if self.is_past_tail(offset) {
+            return Err(GroupRefusal::PastTail);
+        }
+        if !self.is_new(offset) && !self.open.contains_key(&offset) {
+            return Err(GroupRefusal::Finished);
+        }
+        // GRP-5: each skip of a record that was never delivered may add a range.
+        if self.is_new(offset) && self.ahead.iter().len() >= self.limits.unsettled {
+            return Err(GroupRefusal::UnsettledFull);
+        }
+        self.drop_delivery(offset);
+        self.note_finished(offset);
+        self.cursor.waiting.push((ticket, AfterWrite::Settled));
+        self.cursor.is_dirty = true;
+        self.advance();
+        Ok(())
+    }
+
     fn check_listed(&self, offset: u64) -> Result<(), GroupRefusal> {
         if self.entry_writes.contains_key(&offset) {
             return Err(GroupRefusal::Busy);
@@ -84,12 +127,19 @@ impl Group {
             SeekTo::Offset(offset) if (self.base..=self.tail).contains(&offset) => offset,
             SeekTo::Offset(_) => return self.answer(ticket, Err(GroupRefusal::OutOfRange)),
         };
+        // A seek forward only skips records, so those that are finished beyond its target stay finished. Any other seek
+        // asks for a replay.
+        let mut finished = Offsets::default();
+        if offset > self.position {
+            finished = self.progress().finished;
+            finished.remove_below(offset);
+        }
         // A seek ends all claims. Dead letters being written still complete, and redriven records stay due for
         // redelivery.
         while let Some((&open, _)) = self.open.first_key_value() {
             self.drop_delivery(open);
         }
-        self.ahead = Offsets::default();
+        self.ahead = finished;
         self.forget_failures();
         self.position = offset;
         self.next = offset;

@@ -11,16 +11,16 @@
 //! and the results of reads and writes. Its outputs are answers, reads and writes.
 //!
 //! Invariants:
-//! * GRP-1: the position never passes a record that is not acked, dead-lettered or trimmed, and never
-//!   falls except by a seek.
+//! * GRP-1: the position never passes a record that is not acked, skipped, dead-lettered or trimmed, and
+//!   never falls except by a seek.
 //! * GRP-2: a dead letter's entry is durable before the position passes it, and before any client
 //!   learns of it.
-//! * GRP-3: an ack that moves the position, a redrive, a discard and the ack of a redriven record are answered only
-//!   when the resulting log write is durable. [`Group::defer_acks`] lifts that for the first of them.
+//! * GRP-3: an ack that moves the position, a redrive, a discard, a skip and the ack of a redriven record are answered
+//!   only when the resulting log write is durable. [`Group::defer_acks`] lifts that for the first of them.
 //! * GRP-4: every request is answered exactly once, or its poll was cancelled.
 //! * GRP-5: memory is bounded by the limits. Only unsettled records, dead letters and waiting polls
 //!   take any; finished records do not.
-//! * GRP-6: a range that is stored as finished holds only records that are acked, dead-lettered or trimmed.
+//! * GRP-6: a range that is stored as finished holds only records that are acked, skipped, dead-lettered or trimmed.
 //! * GRP-7: an ordered group has one batch in flight, which begins at its first unfinished record.
 
 mod admin;
@@ -37,6 +37,8 @@ pub mod queue;
 mod queue_tests;
 mod ready;
 mod refusal;
+#[cfg(test)]
+mod repair_tests;
 mod settle;
 pub mod stored;
 #[cfg(test)]
@@ -250,13 +252,14 @@ pub enum GroupRefusal {
     ClaimGone,
     #[error("not on the dead letter list")]
     NotListed,
+    #[error("the group has finished the record")]
+    Finished,
     #[error("the record was trimmed")]
     Trimmed,
     #[error("the offset is outside the log")]
     OutOfRange,
     #[error("an earlier change is still being written")]
     Busy,
-    /// Only brokers before 0.6.0 refuse a redrive for this reason.
     #[error("too many records of the group are unsettled")]
     UnsettledFull,
     #[error("the dead letter list is full")]

@@ -20,6 +20,11 @@ impl Group {
             .is_some_and(|delivery| matches!(delivery.state, DeliveryState::Claimed { .. }))
     }
 
+    pub(super) fn is_delayed(&self, offset: u64) -> bool {
+        self.delivery(offset)
+            .is_some_and(|delivery| matches!(delivery.state, DeliveryState::Delayed { .. }))
+    }
+
     /// Whether an ordered group has taken this record back from its member, or has yet to hand it out again.
     pub(super) fn is_taken_back(&self, offset: u64) -> bool {
         self.is_ordered

@@ -20,6 +20,7 @@ impl GroupRefusal {
             ),
             Self::ClaimGone => stale("the claim does not stand any more", RetryClass::Fatal),
             Self::NotListed => invalid("the offset is not on the group's dead letter list"),
+            Self::Finished => invalid("the group has finished that record, or it was trimmed"),
             Self::Trimmed => invalid("the record was trimmed and cannot be handed out again"),
             Self::OutOfRange => invalid("the offset is outside the log"),
             Self::Busy => full("an earlier change is still being written", BUSY_WAIT_MS),

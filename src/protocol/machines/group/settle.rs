@@ -18,7 +18,7 @@ pub(super) enum EntryWrite {
     Bury {
         waiter: Option<u64>,
     },
-    /// Deletes the dead-letter entry of a redriven record that was acked.
+    /// Deletes the dead-letter entry of a redriven record that was acked or skipped.
     Finish {
         waiter: u64,
     },
@@ -261,7 +261,10 @@ impl Group {
     /// Ends a failed delivery: the record is redelivered after `delay`, or dead-lettered if its
     /// attempts are used up.
     pub(super) fn owe_again(&mut self, now: MonoTime, offset: u64, delay: Duration) {
-        self.take_back_after(offset);
+        // The rest of the batch was taken back when the delay began. Looking for it again would visit all other delays.
+        if !self.is_delayed(offset) {
+            self.take_back_after(offset);
+        }
         let is_spent = self
             .delivery(offset)
             .is_some_and(|delivery| delivery.attempts >= self.limits.attempts);
@@ -281,11 +284,7 @@ impl Group {
 
     /// Starts to make a dead letter of a record.
     fn bury(&mut self, now: MonoTime, offset: u64, waiter: Option<u64>) {
-        let buried = self.entry_writes.values();
-        let in_flight = buried
-            .filter(|write| matches!(write, EntryWrite::Bury { .. }))
-            .count();
-        let is_full = self.dead.len() + in_flight >= self.limits.dead_letters;
+        let is_full = self.are_dead_letters_full();
         if is_full || self.entry_writes.contains_key(&offset) {
             let refusal = match is_full {
                 true => GroupRefusal::DeadLettersFull,
@@ -302,6 +301,14 @@ impl Group {
         }
         self.set_state(offset, DeliveryState::Writing);
         self.write_entry(offset, EntryWrite::Bury { waiter });
+    }
+
+    fn are_dead_letters_full(&self) -> bool {
+        let room = self.limits.dead_letters.saturating_sub(self.dead.len());
+        let writes = self.entry_writes.values();
+        let burials = writes.filter(|write| matches!(write, EntryWrite::Bury { .. }));
+        // Thousands of claims can expire together, so the writes are counted only near the limit.
+        room == 0 || (self.entry_writes.len() >= room && burials.count() >= room)
     }
 
     fn put_off(&mut self, now: MonoTime, offset: u64) {

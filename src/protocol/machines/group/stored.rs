@@ -44,6 +44,12 @@ impl<'a> GroupLogs<'a> {
         })
     }
 
+    /// The names of those groups that sort after `after`, ascending.
+    pub fn names_after(&self, after: &'a str) -> impl Iterator<Item = &'a str> {
+        let cursors = self.cursors.into_iter();
+        cursors.flat_map(move |cursors| cursors.groups_after(after))
+    }
+
     pub fn has_group(&self, name: &str) -> bool {
         self.cursors.is_some_and(|cursors| cursors.contains(name))
     }
@@ -70,9 +76,10 @@ impl<'a> StoredGroup<'a> {
         self.count_redriven(self.logs.readable.start..self.resumes_at())
     }
 
-    /// The readable offsets from the position on, and [`Self::redriven`].
+    /// How many readable records the group is still to be given.
     pub fn lag(&self) -> u64 {
-        self.logs.readable.end.saturating_sub(self.resumes_at()) + self.redriven()
+        let Range { start, end } = self.logs.readable;
+        self.unfinished_among(start..end.max(start))
     }
 
     /// The first record that counts in [`Self::lag`].

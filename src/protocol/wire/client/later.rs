@@ -243,6 +243,18 @@ impl GroupRelease {
 }
 
 message! {
+    /// The body of the extension of this name: finishes a record without delivering it. `group_discard` does that only
+    /// for a dead letter, so that a late one cannot remove a record that was redriven meanwhile.
+    scoped "felix-uring.group_skip" GroupSkip {
+        stream: String,
+        shard: u32,
+        group: String,
+        offset: u64,
+        request_id: u64,
+    }
+}
+
+message! {
     /// The body of the extension of this name: claims the available record that has failed least often, without waiting.
     /// Unless `may_retry` is set, that must be one which has never failed, and has more than one attempt. The answer is
     /// that of a poll.
@@ -399,6 +411,7 @@ pub enum LaterRequest {
         end: u64,
     },
     GroupRelease(GroupRelease),
+    GroupSkip(GroupSkip),
     GroupDefaults(GroupDefaults),
     LogStart(LogStart),
 }
@@ -441,6 +454,9 @@ impl Inbound {
             },
             Request::Extension(extension) if extension.name == GroupRelease::TYPE => {
                 LaterRequest::GroupRelease(read_body(extension)?)
+            }
+            Request::Extension(extension) if extension.name == GroupSkip::TYPE => {
+                LaterRequest::GroupSkip(read_body(extension)?)
             }
             Request::Extension(extension) if extension.name == GroupDefaults::TYPE => {
                 LaterRequest::GroupDefaults(read_body(extension)?)
