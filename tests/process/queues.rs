@@ -293,6 +293,111 @@ async fn a_drained_queue_has_no_age_although_a_copy_record_follows_its_last_job(
     brokers.wait_metric(0, AGE, 1.0);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delayed_job_is_all_of_the_lag_until_it_is_discarded() {
+    let Some(brokers) = start_queue("--keep-for workers --group-retry-delays 12h") else {
+        return;
+    };
+    let (_client, mut publisher) = client(&brokers, 0).await;
+    publish_records(&mut publisher, 0..20).await;
+    let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
+    assert_eq!(member.poll(20, 0).await.len(), 20);
+    member.nack(0, 1).await.unwrap();
+    for offset in 1..20 {
+        member.ack(offset).await.unwrap();
+    }
+    let json = |line: &str| -> Value { command(&brokers, 0, line, "").parse().unwrap() };
+    let describe = format!("group describe {QUEUE_PATH} workers --json");
+    let lag = || json(&describe)["shards"][0]["lag"].as_u64().unwrap();
+    eventually("finished jobs are no lag", || lag() == 1);
+    let listed = json(&format!("group list {QUEUE_PATH} --json"));
+    assert_eq!(listed["groups"][0]["lag"], 1);
+    eventually("the gauge agrees", || {
+        brokers.metric(0, "felix_group_lag_records") == 1.0
+    });
+
+    let discard = format!("group discard {QUEUE_PATH} workers --offset 0");
+    let plan = command(&brokers, 1, &format!("{discard} --dry-run"), "");
+    assert!(plan.contains("unfinished") && plan.contains("r0"), "{plan}");
+    assert_eq!(lag(), 1);
+    command(&brokers, 1, &format!("{discard} --yes"), "");
+    assert_eq!(lag(), 0);
+    Operator::of(&brokers).change(&format!("move {QUEUE_PATH}/0 --leader {}", node(1)));
+    let mut member = GroupClient::connect(&brokers, 1, QUEUE).await;
+    assert_eq!(member.poll(20, 0).await, []);
+}
+
+#[test]
+fn a_worker_that_waits_for_a_retry_follows_a_shortened_delay() {
+    let Some(brokers) = start_queue("--keep-for workers --group-retry-delays 12h") else {
+        return;
+    };
+    command(&brokers, 0, &format!("publish {QUEUE_PATH}"), "r0\n");
+    // The words of the job are joined by tabs, because `command` splits its line at spaces.
+    let job = "test\t$FELIX_RECORD_ATTEMPT\t=\t2";
+    let consume = format!("consume {QUEUE_PATH} --group workers --exec {job}");
+    std::thread::scope(|scope| {
+        scope.spawn(|| command(&brokers, 0, &consume, ""));
+        let describe = format!("group describe {QUEUE_PATH} workers --json");
+        eventually("the job waits for its retry", || {
+            let described: Value = command(&brokers, 0, &describe, "").parse().unwrap();
+            described["shards"][0]["owed"] == 1
+        });
+        Operator::of(&brokers).change(&format!("set {QUEUE_PATH} --group-retry-delays 1s"));
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_of_an_emptied_queue_catches_up_under_a_new_leader() {
+    let Some(mut brokers) = start_queue("--keep-for workers") else {
+        return;
+    };
+    let (_client, mut publisher) = client(&brokers, 0).await;
+    publish_records(&mut publisher, 0..2).await;
+    let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
+    assert_eq!(member.poll(2, 0).await.len(), 2);
+    for offset in 0..2 {
+        member.ack(offset).await.unwrap();
+    }
+    assert_kept_from(&brokers, &[0, 1, 2], 2).await;
+    Operator::of(&brokers).change(&format!("move {QUEUE_PATH}/0 --leader {}", node(1)));
+    brokers.stop(2);
+    brokers.start_node(2);
+    let admin = brokers.cluster.node(2).admin_addr();
+    eventually("the follower has caught up", || {
+        felix_uring::admin::get(admin, "/caught-up", PATIENCE).is_ok_and(|page| page.status == 200)
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_listing_of_several_pages_has_each_group_once() {
+    // The two kept groups have no position, and sort into the first page and after the last stored group.
+    let Some(brokers) = start_queue("--keep-for g098x,later") else {
+        return;
+    };
+    let mut names = vec!["g098x", "later"];
+    let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
+    for number in 0..250 {
+        member.group = format!("g{number:03}").leak();
+        member.seek(StartAt::Earliest, false).await.unwrap();
+        if number % 50 == 7 {
+            member.delete().await.unwrap();
+        } else {
+            names.push(member.group);
+        }
+    }
+    names.sort_unstable();
+    for leader in 0..2 {
+        Operator::of(&brokers).change(&format!("move {QUEUE_PATH}/0 --leader {}", node(leader)));
+        let line = format!("group list {QUEUE_PATH} --json");
+        let listed: Value = command(&brokers, leader, &line, "").parse().unwrap();
+        let groups = listed["groups"].as_array().unwrap();
+        let listed_names = groups.iter().map(|row| row["group"].as_str().unwrap());
+        assert_eq!(Vec::from_iter(listed_names), names);
+        assert!(groups.iter().all(|row| row["shards"] == 1));
+    }
+}
+
 const JOBS_PATH: &str = "stream/t1/default/jobs";
 
 /// Two brokers with a catalog file, each of which leads one shard of `jobs`.
