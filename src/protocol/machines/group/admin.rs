@@ -98,9 +98,8 @@ impl Group {
         }
         self.drop_delivery(offset);
         self.note_finished(offset);
-        self.cursor.waiting.push((ticket, AfterWrite::Settled));
-        self.cursor.is_dirty = true;
-        self.advance();
+        self.position = self.position.max(self.lowest_open());
+        self.answer_after_write(ticket);
         Ok(())
     }
 

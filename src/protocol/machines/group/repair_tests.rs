@@ -109,6 +109,23 @@ fn a_skip_removes_a_dead_letter_and_a_redriven_record() {
 }
 
 #[test]
+fn a_dead_letter_beyond_the_position_stays_removed_after_a_crash() {
+    for is_redriven in [false, true] {
+        let mut rig = Rig::new(3);
+        rig.poll(3);
+        rig.ask(GroupOp::DeadLetter { offset: 1 });
+        if is_redriven {
+            rig.ask(GroupOp::Redrive { offset: 1 });
+            skip(&mut rig, 1);
+        } else {
+            rig.ask(GroupOp::Discard { offset: 1 });
+        }
+        rig.restart();
+        assert_eq!(rig.offsets(), [0, 2]);
+    }
+}
+
+#[test]
 fn a_skip_lets_an_ordered_group_go_on() {
     let mut rig = Rig::new(3);
     rig.settings.order = GroupOrder::Shard;

@@ -159,6 +159,11 @@ impl Group {
             return self.answer(ticket, Ok(GroupReply::Settled));
         }
         // The position has passed the record but is not durable yet, so answer after the next write of the position.
+        self.answer_after_write(ticket);
+    }
+
+    /// Answers once the position and the records that are finished beyond it are durable.
+    pub(super) fn answer_after_write(&mut self, ticket: u64) {
         self.cursor.waiting.push((ticket, AfterWrite::Settled));
         self.cursor.is_dirty = true;
         self.write_cursor();
@@ -376,9 +381,13 @@ impl Group {
             EntryWrite::Finish { .. } | EntryWrite::Discard { .. }
         );
         match write.waiter() {
-            // Without its entry, only the position keeps the record from being delivered again.
+            // Without its entry, only the position or its progress keeps the record from being delivered again.
             Some(ticket) if is_finishing && outcome.is_ok() => {
-                self.confirm_finished(ticket, offset)
+                if offset >= self.position {
+                    self.answer_after_write(ticket);
+                } else {
+                    self.confirm_finished(ticket, offset);
+                }
             }
             Some(ticket) => self.answer(ticket, outcome.map(|()| GroupReply::Settled)),
             None => {}
