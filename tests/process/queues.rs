@@ -318,7 +318,7 @@ async fn a_delayed_job_is_all_of_the_lag_until_it_is_discarded() {
 
     let discard = format!("group discard {QUEUE_PATH} workers --offset 0");
     let plan = command(&brokers, 1, &format!("{discard} --dry-run"), "");
-    assert!(plan.contains("unfinished") && plan.contains("r0"), "{plan}");
+    assert!(plan.contains("1 record") && plan.contains("r0"), "{plan}");
     assert_eq!(lag(), 1);
     command(&brokers, 1, &format!("{discard} --yes"), "");
     assert_eq!(lag(), 0);

@@ -14,7 +14,7 @@ use futures_util::{stream, StreamExt, TryStreamExt};
 use serde_json::{json, Value};
 
 use super::client::{each, lookup_error};
-use super::group::Named;
+use super::group::{count_redriven, describe, Named};
 use super::print::{escaped, Format, Record};
 use super::target::{Consent, Output};
 use super::{CommandError, Result};
@@ -231,12 +231,31 @@ impl Chosen {
                 "offset {offset} of shard {shard} is no dead letter of this group; see `felix-uring group dead-letters`"
             )));
         }
+        self.check_unfinished(client, (shard, offset)).await?;
         let record = content_of(client, (shard, offset)).await?.text();
         let rows = [json!({ "shard": shard, "offset": offset, "record": record })];
         let table = (&["shard", "offset", "record"][..], &rows[..]);
-        let title = self.named.change("discard 1 unfinished record of");
+        let title = self.named.change("discard 1 record of");
         let skip = self.skip(client, (shard, offset));
         self.consent.run(&title, table, "yes", skip).await
+    }
+
+    /// Refuses an offset that the group's position or the log's end rules out. Of the others, only the leader knows which
+    /// are finished.
+    async fn check_unfinished(&self, client: &Client, (shard, offset): Letter) -> Result<()> {
+        let group = &self.named.group;
+        let info = describe(client, shard, group).await?;
+        let is_passed = info.committed.is_some_and(|position| offset < position);
+        let cause = if offset >= info.tail {
+            format!("the shard ends at {}", info.tail)
+        } else if is_passed && count_redriven(client, shard, group, &info).await? == 0 {
+            "the group has finished it, or it was trimmed".to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(CommandError::failed(format!(
+            "cannot discard offset {offset} of shard {shard}: {cause}; see `felix-uring group describe`"
+        )))
     }
 
     async fn skip(&self, client: &Client, (shard, offset): Letter) -> Result<()> {

@@ -254,6 +254,21 @@ fn publishing_stops_at_a_line_without_its_key_delimiter() {
 }
 
 #[test]
+fn the_plan_of_a_discard_refuses_a_passed_or_unwritten_offset() {
+    let brokers = start(&[]);
+    succeeds(&brokers, "publish @one", "a\nb\n");
+    succeeds(&brokers, "group seek @one g --to 1 --yes", "");
+    for (offset, cause) in [
+        (0, "has finished"),
+        (2, "ends at 2"),
+        (u64::MAX, "ends at 2"),
+    ] {
+        let plan = format!("group discard @one g --offset {offset} --dry-run");
+        fails(&brokers, &plan, "", &[cause]);
+    }
+}
+
+#[test]
 fn a_byte_order_mark_is_no_part_of_a_key() {
     const KEYS: usize = 8;
     let brokers = start(&[]);

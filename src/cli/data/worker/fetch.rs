@@ -25,6 +25,8 @@ use crate::data::print::Record;
 const POLL_WAIT_MS: u64 = 250;
 /// How long an idle worker waits for work before it looks again. It has then noticed a leader that is cut off.
 const IDLE_WAIT: Duration = Duration::from_secs(10);
+/// The same for a worker that only waits for its retries. The broker does not wake it when they have been discarded.
+const RETRY_WAIT: Duration = Duration::from_secs(1);
 /// A worker of more shards only pauses, since its waits would use up the QUIC streams of a connection.
 const MAX_WAITING_SHARDS: u32 = 4096;
 /// The least time between two looks at a shard grows with the number of shards: a worker makes at most 500 a second,
@@ -89,7 +91,7 @@ impl Worker<'_> {
         }
         let info: GroupInfo = self.client.call(shard, &self.describe(shard)).await?;
         if info.owed > 0 {
-            let wait = self.wait_for_work(shard, left.min(IDLE_WAIT));
+            let wait = self.wait_for_work(shard, left.min(RETRY_WAIT));
             join(self.pause(SHORTEST_PAUSE), wait).await;
         }
         Ok(info.owed > 0)

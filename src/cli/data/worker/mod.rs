@@ -151,7 +151,7 @@ impl Worker<'_> {
         match self.shared.with(|claims| claims.failures()) {
             0 => Ok(()),
             count => Err(CommandError::failed(format!(
-                "the command failed for {count} of the records, which come again or are dead letters; \
+                "the command failed for {count} of the records, which come again, are dead letters or were discarded; \
                  see `felix-uring group dead-letters`"
             ))),
         }

@@ -45,7 +45,7 @@ impl Worker<'_> {
                 self.shared.fail(fault);
             }
             if !report.were_valid {
-                tracing::warn!("shard {shard}: claims have ended early, as in a failover; some records come again");
+                tracing::warn!("shard {shard}: claims have ended early, as in a failover; some records come again, unless an operator has discarded them");
             }
             self.shared.on_settled(shard, &batch, report.were_valid);
         }
@@ -170,7 +170,7 @@ impl Worker<'_> {
                     let Claim { shard, offset, .. } = claim;
                     // An extension can also cross the ack of a job that has just ended.
                     if self.shared.with(|claims| claims.current()) == Some(claim) {
-                        tracing::warn!("shard {shard}, offset {offset}: the claim has ended, so another member may be doing this record too");
+                        tracing::warn!("shard {shard}, offset {offset}: the claim has ended, so another member may be doing this record too, unless an operator has discarded it");
                     }
                     std::future::pending().await
                 }
