@@ -201,7 +201,7 @@ impl InSync {
     /// Whether a slow follower takes no records at all.
     pub(super) fn has_stuck_follower(&mut self, now: MonoTime) -> bool {
         let slow = self.followers.iter().filter(|it| it.progress.is_slow);
-        let first = slow.map(|it| it.progress.stuck_at).min();
+        let first = slow.map(|follower| follower.progress.stuck_at).min();
         first.is_some_and(|at| self.is_due(at, now))
     }
 
