@@ -1,5 +1,7 @@
 //! Drives a consumer group with random requests, disk completions, crashes and delays, then lets it finish all records.
 
+use felix_uring_protocol::machines::group::queue::QueueGroup;
+
 use super::*;
 
 impl World {
@@ -199,11 +201,14 @@ impl World {
             return;
         }
         let to = self.base + self.rng.below(self.tail - self.base + 1);
-        self.acked.retain(|at| *at < to);
+        // After a failed write the machine may be ahead of the disk, so only its own position tells the direction.
+        if to <= self.group.lowest_position() {
+            self.acked.retain(|at| *at < to);
+            let entries = &self.disk.entries;
+            self.dead_lettered
+                .retain(|at| entries.get(at) == Some(&DeadEntry::Dead));
+        }
         self.acked.extend(self.base..to);
-        let entries = &self.disk.entries;
-        self.dead_lettered
-            .retain(|at| entries.get(at) == Some(&DeadEntry::Dead));
         let seek = GroupOp::Seek {
             to: SeekTo::Offset(to),
             if_new: false,
