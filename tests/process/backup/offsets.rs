@@ -117,6 +117,19 @@ async fn a_restored_cluster_remembers_the_offsets_of_removed_names() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeated_restore_says_again_how_the_offsets_have_moved() {
+    let Some(brokers) = on_etcd() else {
+        return;
+    };
+    let backups = Backups::of(&brokers);
+    publish(&brokers, "s0").await;
+    backups.create(" @s0");
+    let shift = backups.restore("@s0 --as @copy");
+    assert!(shift > 0);
+    assert_eq!(backups.restore("@s0 --as @copy"), shift);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_a_file_a_restore_begins_above_what_the_brokers_have_served() {
     let mut brokers = with_streams(&["s0"]);
     let backups = Backups::of(&brokers);

@@ -202,9 +202,11 @@ pub(super) fn run(args: &RestoreArgs, out: &mut dyn Write) -> Result<()> {
     if goes_ahead && is_staged {
         text += &format!("\n{install}");
     }
+    // An earlier run may have been killed before it printed how its offsets have moved.
+    let names = plan.items.iter().chain(&plan.restored).map(Item::json);
     let json = json!({
         "outcome": outcome, "backup": choice.newest.id, "change": summary, "details": details,
-        "names": Vec::from_iter(plan.items.iter().map(Item::json)), "sent_bytes": restore.pool.bytes(),
+        "names": Vec::from_iter(names), "sent_bytes": restore.pool.bytes(),
     });
     args.common
         .print(out, &plan.findings.added_to(json), &text)?;

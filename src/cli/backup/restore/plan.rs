@@ -104,14 +104,21 @@ impl Item<'_> {
         } else {
             format!("{source} as {target}")
         };
-        let offsets = match self.shift(&self.shards[0]) {
-            shift @ 1.. if source.kind == ShardKind::Stream => format!("; offsets rise by {shift}"),
-            _ => String::new(),
-        };
+        let offsets = self.describe_shift();
         format!(
             "{name}: {} shards of {} replicas, from {} saved records; one replica of all takes {}{offsets}",
             spec.shards, spec.replicas, totals(&self.shards).0, size(self.total().disk_bytes)
         )
+    }
+
+    /// Empty for a cache, and for a stream that keeps its offsets.
+    fn describe_shift(&self) -> String {
+        match self.shift(&self.shards[0]) {
+            shift @ 1.. if self.source.kind == ShardKind::Stream => {
+                format!("; offsets rise by {shift}")
+            }
+            _ => String::new(),
+        }
     }
 
     pub(super) fn json(&self) -> Value {
@@ -130,8 +137,9 @@ impl Plan<'_> {
             .map(|id| format!("tenant/{id}, with its last saved keys, revocations and limits"));
         let restored = self.restored.iter().map(|item| {
             format!(
-                "{} was restored by an earlier run, and stays as it is",
-                item.target
+                "{} was restored by an earlier run, and stays as it is{}",
+                item.target,
+                item.describe_shift()
             )
         });
         tenants
