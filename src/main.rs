@@ -8,6 +8,8 @@ use shard_executor::SmallIoPages;
 static ALLOCATOR: SmallIoPages<MiMalloc> = SmallIoPages::new(MiMalloc);
 
 fn main() -> std::process::ExitCode {
+    // Huge pages would inflate the heap. This has to precede the first allocation, which maps the heap.
+    mimalloc::option_set_enabled(mimalloc::sys::mi_option_allow_thp, false);
     shard_executor::install_panic_exit();
     shard_executor::register_membarrier();
     felix_uring::version::set_commit(git_version::git_version!(

@@ -29,7 +29,7 @@ jobs:
     timeout-minutes: 90
     container:
       # Debian 12, on which .ci/run can fetch all it needs. A newer Rust brings new lints, so it is raised by hand.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests need io_uring, network namespaces, mounts and strace. --init reaps the processes that they kill.
       options: --privileged --init --ulimit memlock=-1:-1
     env:
@@ -54,7 +54,7 @@ jobs:
     timeout-minutes: 120
     container:
       # The packages run on this distribution and newer ones.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The build runs brokers to collect a profile.
       options: --privileged --init --ulimit memlock=-1:-1
     env:

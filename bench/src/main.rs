@@ -8,6 +8,8 @@ use shard_executor::SmallIoPages;
 static ALLOCATOR: SmallIoPages<MiMalloc> = SmallIoPages::new(MiMalloc);
 
 fn main() -> std::process::ExitCode {
+    // Huge pages would inflate the heap. This has to precede the first allocation, which maps the heap.
+    mimalloc::option_set_enabled(mimalloc::sys::mi_option_allow_thp, false);
     shard_executor::install_panic_exit();
     felix_uring_protocol::version::set_commit(git_version::git_version!(
         args = ["--always", "--abbrev=10", "--dirty=+", "--exclude=*"],

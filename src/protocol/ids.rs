@@ -112,15 +112,26 @@ macro_rules! text_id {
     };
 }
 
-text_id!(/// A tenant.
-    TenantId, "tenant id");
-text_id!(/// A namespace inside a tenant.
-    Namespace, "namespace");
-text_id!(/// A stream's or a cache's name inside a namespace.
-    StreamName, "stream or cache name");
+text_id!(
+    /// A tenant.
+    TenantId,
+    "tenant id"
+);
+text_id!(
+    /// A namespace inside a tenant.
+    Namespace,
+    "namespace"
+);
+text_id!(
+    /// A stream's or a cache's name inside a namespace.
+    StreamName,
+    "stream or cache name"
+);
 
-text_id!(/// A broker. Always a valid DNS name, because its certificate must carry it.
-    NodeId);
+text_id!(
+    /// A broker. Always a valid DNS name, because its certificate must carry it.
+    NodeId
+);
 
 impl NodeId {
     /// A copy with a reference count of its own.
@@ -268,14 +279,26 @@ macro_rules! number_id {
     };
 }
 
-number_id!(/// The assignment generation of a shard; the same number as a leader's epoch.
-    Generation, u64);
-number_id!(/// A record's place in its shard's log.
-    Offset, u64);
-number_id!(/// Index of a data core, counted from 0 in the order of `--cores`.
-    CoreId, u16);
-number_id!(/// Matches an answer to its request within one connection.
-    CorrelationId, u64);
+number_id!(
+    /// The assignment generation of a shard; the same number as a leader's epoch.
+    Generation,
+    u64
+);
+number_id!(
+    /// A record's place in its shard's log.
+    Offset,
+    u64
+);
+number_id!(
+    /// Index of a data core, counted from 0 in the order of `--cores`.
+    CoreId,
+    u16
+);
+number_id!(
+    /// Matches an answer to its request within one connection.
+    CorrelationId,
+    u64
+);
 
 #[cfg(test)]
 mod tests {

@@ -242,7 +242,7 @@ impl RebuildSlots for RebuildBudget {
     fn try_take(&self) -> bool {
         let take = |free: usize| free.checked_sub(1);
         self.free
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, take)
             .is_ok()
     }
 

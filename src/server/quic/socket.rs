@@ -72,7 +72,7 @@ pub struct UdpIo {
 impl UdpIo {
     /// Takes a bound socket; may be called on any thread before the first poll.
     pub fn new(socket: UdpSocket) -> io::Result<Self> {
-        let state = UdpSocketState::new(UdpSockRef::from(&socket))?;
+        let state = configure(&socket)?;
         Ok(Self {
             socket,
             max_gso_segments: state.max_gso_segments(),
@@ -89,6 +89,24 @@ impl UdpIo {
     }
 }
 
+/// Sets quinn-udp's socket options, except for receive timestamps. Those cost a clock read for each packet, and displace
+/// the ECN mark of coalesced datagrams from quinn-udp's control buffer.
+fn configure(socket: &UdpSocket) -> io::Result<UdpSocketState> {
+    let state = UdpSocketState::new(UdpSockRef::from(socket))?;
+    set_option(socket, libc::SO_TIMESTAMPNS, &libc::c_int::from(false))?;
+    Ok(state)
+}
+
+/// Sets an option of the socket layer that socket2 does not offer.
+fn set_option<T>(socket: &UdpSocket, option: libc::c_int, value: &T) -> io::Result<()> {
+    let (value, len) = (std::ptr::from_ref(value).cast(), size_of::<T>() as _);
+    // SAFETY: the kernel only reads `value` and what that points to, and keeps no pointer.
+    match unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, option, value, len) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 impl DatagramIo for UdpIo {
     fn send(&mut self, transmit: &Transmit<'_>) -> io::Result<()> {
         // A peer can forge source port 0. A reply would fail with EINVAL, which forces the costly reset of `state`
@@ -101,7 +119,7 @@ impl DatagramIo for UdpIo {
             .try_send(UdpSockRef::from(&self.socket), transmit);
         if matches!(&sent, Err(error) if error.raw_os_error() == Some(libc::EINVAL)) {
             // After any EINVAL, quinn-udp stops setting ECN marks for good, even if they were not the cause. Undo that.
-            if let Ok(state) = UdpSocketState::new(UdpSockRef::from(&self.socket)) {
+            if let Ok(state) = configure(&self.socket) {
                 self.state = state;
             }
         }
@@ -271,21 +289,7 @@ fn attach_steering(socket: &UdpSocket, cores: u16) -> io::Result<()> {
         len: program.len() as u16,
         filter: program.as_mut_ptr(),
     };
-    // SAFETY: `filter` and the program it points to outlive the call; the kernel copies both.
-    let rc = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_ATTACH_REUSEPORT_CBPF,
-            std::ptr::from_ref(&filter).cast(),
-            std::mem::size_of::<libc::sock_fprog>() as libc::socklen_t,
-        )
-    };
-    if rc == 0 {
-        Ok(())
-    } else {
-        Err(io::Error::last_os_error())
-    }
+    set_option(socket, libc::SO_ATTACH_REUSEPORT_CBPF, &filter)
 }
 
 #[cfg(test)]
@@ -310,6 +314,29 @@ mod tests {
         );
         drop(sockets);
         bind_patiently(addr, false, ADDRESS_IN_USE_PATIENCE).expect("free again");
+    }
+
+    #[test]
+    fn coalesced_datagrams_keep_their_ecn_mark() {
+        let [mut sender, receiver] = [(); 2].map(|()| UdpIo::bind(LOOPBACK).expect("bind"));
+        let transmit = Transmit {
+            destination: receiver.local_addr().expect("addr"),
+            ecn: Some(quinn_udp::EcnCodepoint::Ce),
+            contents: &[0; 2400],
+            segment_size: Some(1200),
+            src_ip: None,
+        };
+        sender.send(&transmit).expect("send");
+
+        receiver.socket.set_nonblocking(false).expect("blocking");
+        let (mut buffer, mut meta) = ([0; 2400], [RecvMeta::default()]);
+        let buffers = &mut [IoSliceMut::new(&mut buffer)];
+        let socket = UdpSockRef::from(&receiver.socket);
+        receiver
+            .state
+            .recv(socket, buffers, &mut meta)
+            .expect("recv");
+        assert_eq!((meta[0].stride, meta[0].ecn), (1200, transmit.ecn));
     }
 
     #[test]

@@ -114,13 +114,11 @@ impl DatagramIo for VirtualIo {
                 break;
             };
             buffers[n][..packet.data.len()].copy_from_slice(&packet.data);
-            meta[n] = RecvMeta {
-                addr: packet.from,
-                len: packet.data.len(),
-                stride: packet.data.len(),
-                ecn: packet.ecn,
-                dst_ip: None,
-            };
+            meta[n] = RecvMeta::default();
+            meta[n].addr = packet.from;
+            meta[n].len = packet.data.len();
+            meta[n].stride = packet.data.len();
+            meta[n].ecn = packet.ecn;
             n += 1;
         }
         if n == 0 {
