@@ -13,11 +13,11 @@ pub mod sim;
 #[doc(hidden)]
 pub mod admin {
     pub use felix_uring_server::admin::{
-        get, AcceptedPeersSnapshot, AdminClient, AdminServer, BehindSnapshot, CatalogSnapshot,
+        AcceptedPeersSnapshot, AdminClient, AdminServer, BehindSnapshot, CatalogSnapshot,
         CertificateConnections, CoreSnapshot, HaltedSnapshot, HeldSnapshot, HttpError,
-        HttpResponse, NodeInfo, PathSnapshot, PeerSnapshot, ProcessUsage, Readiness,
-        ReplicationSnapshot, ShardFailure, ShardSnapshot, SharedState, StorageSnapshot,
-        LIVE_SILENCE, MAX_HEAD_BYTES, REQUEST_DEADLINE,
+        HttpResponse, LIVE_SILENCE, MAX_HEAD_BYTES, NodeInfo, PathSnapshot, PeerSnapshot,
+        ProcessUsage, REQUEST_DEADLINE, Readiness, ReplicationSnapshot, ShardFailure,
+        ShardSnapshot, SharedState, StorageSnapshot, get,
     };
 
     pub mod health {
@@ -28,7 +28,7 @@ pub mod admin {
 #[doc(hidden)]
 pub mod cli {
     pub use felix_uring_cli::{
-        read_token, run, Cli, CommandError, Exit, GenerateArgs, LogArgs, LogFormat, EXIT_HELP,
+        Cli, CommandError, EXIT_HELP, Exit, GenerateArgs, LogArgs, LogFormat, read_token, run,
     };
 
     pub mod signals {
@@ -39,50 +39,50 @@ pub mod cli {
 #[doc(hidden)]
 pub mod cluster {
     pub use felix_uring_server::cluster::{
-        data_permissions, describe_exit, free_ports, open_or_create_signing_key, tail, Authority,
-        BrokerNode, BrokerProgram, ChildProcess, ChildSpec, Cluster, ClusterError, ClusterPlan,
-        ClusterSpec, EtcdMember, EtcdSpec, LocalEtcd, NodeCertificates, NodeExit, NodePlan,
-        NodeSite, PkiError, ShardedSpec, CACHE, KEY_ID, NAMESPACE, STREAM, TENANT,
+        Authority, BrokerNode, BrokerProgram, CACHE, ChildProcess, ChildSpec, Cluster,
+        ClusterError, ClusterPlan, ClusterSpec, EtcdMember, EtcdSpec, KEY_ID, LocalEtcd, NAMESPACE,
+        NodeCertificates, NodeExit, NodePlan, NodeSite, PkiError, STREAM, ShardedSpec, TENANT,
+        data_permissions, describe_exit, free_ports, open_or_create_signing_key, tail,
     };
 }
 
 #[doc(hidden)]
 pub mod config {
     pub use felix_uring_server::config::{
-        load, overridden_catalog, reference, AdminArgs, CatalogSource, ClientSettings, Config,
-        ConfigError, ConfigErrors, CoreSelection, CoreSelectionError, EtcdArgs, ExecutorSettings,
-        ForwardSettings, HostArgs, Kind, Loaded, Origin, PeerArgs, PeerSettings, ServeArgs,
-        Setting, StorageSettings, SyncMethod, FAULTS_VARIABLE, SETTINGS,
+        AdminArgs, CatalogSource, ClientSettings, Config, ConfigError, ConfigErrors, CoreSelection,
+        CoreSelectionError, EtcdArgs, ExecutorSettings, FAULTS_VARIABLE, ForwardSettings, HostArgs,
+        Kind, Loaded, Origin, PeerArgs, PeerSettings, SETTINGS, ServeArgs, Setting,
+        StorageSettings, SyncMethod, load, overridden_catalog, reference,
     };
 }
 
 #[doc(hidden)]
 pub mod driver {
-    pub use felix_uring_server::lifecycle::{serve, ServeError, ServeSummary};
+    pub use felix_uring_server::lifecycle::{ServeError, ServeSummary, serve};
 
     pub mod core {
         pub use felix_uring_engine::event_loop::{
-            bulk_queued_bytes, log_kind, shard_of, Control, LaneMsg, RebuildBudget,
+            Control, LaneMsg, RebuildBudget, bulk_queued_bytes, log_kind, shard_of,
         };
         pub use felix_uring_server::host::{
-            read_clock, wall_us, Core, CoreEnd, CoreParts, Launch, Settings,
+            Core, CoreEnd, CoreParts, Launch, Settings, read_clock, wall_us,
         };
     }
 
     pub mod quic {
         pub use felix_uring_server::quic::{
-            bind_reuseport, bind_udp, client_config, CloseReason, ConnId, ConnStats, DatagramIo,
-            EndpointId, EndpointSpec, Pump, PumpConfig, PumpCounters, PumpEvent, Read, ReadEnd,
-            Refuser, SendCounters, ServerSetup, ServerTls, SetupError, SharedKeys, Side,
-            StrayDatagram, StreamError, StreamId, StreamMap, TransportSettings, UdpIo, CID_BYTES,
-            ETHERNET_UDP_PAYLOAD_BYTES, LARGEST_PROBED_UDP_PAYLOAD_BYTES, MAX_HELLO_BYTES,
-            MAX_UDP_PAYLOAD_BYTES, SPIN_BUDGET,
+            CID_BYTES, CloseReason, ConnId, ConnStats, DatagramIo, ETHERNET_UDP_PAYLOAD_BYTES,
+            EndpointId, EndpointSpec, LARGEST_PROBED_UDP_PAYLOAD_BYTES, MAX_HELLO_BYTES,
+            MAX_UDP_PAYLOAD_BYTES, Pump, PumpConfig, PumpCounters, PumpEvent, Read, ReadEnd,
+            Refuser, SPIN_BUDGET, SendCounters, ServerSetup, ServerTls, SetupError, SharedKeys,
+            Side, StrayDatagram, StreamError, StreamId, StreamMap, TransportSettings, UdpIo,
+            bind_reuseport, bind_udp, client_config,
         };
 
         pub mod probe {
             pub use felix_uring_server::quic::probe::{
-                client_tls, process_cpu_seconds, serve, Client, Latencies, ProbeError,
-                ProbeIdentity, ProbeReport, Span, BULK_PART_BYTES,
+                BULK_PART_BYTES, Client, Latencies, ProbeError, ProbeIdentity, ProbeReport, Span,
+                client_tls, process_cpu_seconds, serve,
             };
         }
     }
@@ -91,18 +91,18 @@ pub mod driver {
 #[doc(hidden)]
 pub mod metrics {
     pub use felix_uring_engine::metrics::{
-        reference, AckOutcome, ClientCode, CloseReason, ConnectionRole, ControlMetrics,
+        AckOutcome, BUCKET_BOUNDS_US, ClientCode, CloseReason, ConnectionRole, ControlMetrics,
         CoreMetrics, Counter, Family, FrameFault, Gauge, HaltLabel, HandshakeFault, Histogram,
         HistogramTotals, InternalKind, Kind, Label, MetricsHub, PeerCode, Sample, SampleValue,
-        ShipOutcome, SubscriberEnd, UnackedDrop, UnknownCause, BUCKET_BOUNDS_US,
+        ShipOutcome, SubscriberEnd, UnackedDrop, UnknownCause, reference,
     };
 }
 
 #[doc(hidden)]
 pub mod preflight {
     pub use felix_uring_server::preflight::{
-        cpu_quota, raise_soft_limits, run, run_with, Check, DirectIoFailure, DirectoryFacts,
-        HostFacts, KernelVersion, Limit, Owner, PreflightInput, PreflightReport, Remedy, Resource,
-        RingFailure, Status, SystemFacts, EXIT_CODE_HOST_UNFIT, MINIMUM_KERNEL, RECOMMENDED_KERNEL,
+        Check, DirectIoFailure, DirectoryFacts, EXIT_CODE_HOST_UNFIT, HostFacts, KernelVersion,
+        Limit, MINIMUM_KERNEL, Owner, PreflightInput, PreflightReport, RECOMMENDED_KERNEL, Remedy,
+        Resource, RingFailure, Status, SystemFacts, cpu_quota, raise_soft_limits, run, run_with,
     };
 }

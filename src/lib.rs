@@ -61,11 +61,11 @@ pub mod catalog {
 
     #[doc(inline)]
     pub use felix_uring_protocol::catalog::{
-        check_accepted, check_transition, nearest, parse_catalog, parse_jwks, rank_nodes,
         Assignment, Catalog, CatalogDraft, CatalogError, CatalogErrors, CatalogFile, CatalogWatch,
         Consistency, DraftAssignment, DraftKey, DraftNode, DraftSharded, DraftTenant, Faults,
         HostPort, HostPortError, JwksError, Located, NameMap, NodeIdx, NodeInfo, RouteTable,
         Section, ShardRoute, ShardedSpec, StreamRetention, StreamRoute, Tenant, TenantKey,
+        check_accepted, check_transition, nearest, parse_catalog, parse_jwks, rank_nodes,
     };
 
     use crate::ids::{CoreId, ShardId};

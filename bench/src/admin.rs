@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use anyhow::{bail, ensure, Context, Result};
+use anyhow::{Context, Result, bail, ensure};
 use clap::ArgMatches;
 use felix_uring_server::admin::{self, AdminClient, HttpResponse};
 use felix_uring_server::config::AdminArgs;

@@ -7,33 +7,33 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use felix_uring_cli::{signals, CommandError, Exit, GenerateArgs, EXIT_HELP};
+use felix_uring_cli::{CommandError, EXIT_HELP, Exit, GenerateArgs, signals};
 
-use crate::append::{run_append, AppendArgs};
-use crate::cache::{run_cache, run_cache_on, CacheArgs};
-use crate::compare::{run_compare, CompareArgs};
-use crate::failover::{run_failover, FailoverArgs};
-use crate::forward::{run_beside, run_launched, BesideArgs, ForwardArgs, Launch};
-use crate::group::{run_group, GroupArgs};
-use crate::idle::{run_idle, IdleArgs};
+use crate::append::{AppendArgs, run_append};
+use crate::cache::{CacheArgs, run_cache, run_cache_on};
+use crate::compare::{CompareArgs, run_compare};
+use crate::failover::{FailoverArgs, run_failover};
+use crate::forward::{BesideArgs, ForwardArgs, Launch, run_beside, run_launched};
+use crate::group::{GroupArgs, run_group};
+use crate::idle::{IdleArgs, run_idle};
 use crate::interrupt;
 use crate::invocation;
-use crate::limits::{run_limits, LimitsArgs};
+use crate::limits::{LimitsArgs, run_limits};
 use crate::loopback::{self, ETHERNET_MTU};
-use crate::lose::{run_lose, LoseArgs};
-use crate::merge::{run_merge, MergeArgs};
-use crate::peers::{run_peers, PeersArgs};
-use crate::plot::{run_overlay, PlotArgs};
-use crate::relay::{run_ingress, run_owner, IngressArgs, ListenerArgs, OwnerArgs};
+use crate::lose::{LoseArgs, run_lose};
+use crate::merge::{MergeArgs, run_merge};
+use crate::peers::{PeersArgs, run_peers};
+use crate::plot::{PlotArgs, run_overlay};
+use crate::relay::{IngressArgs, ListenerArgs, OwnerArgs, run_ingress, run_owner};
 use crate::remote::RemoteArgs;
-use crate::replicate::{run_replicate, ReplicateArgs};
+use crate::replicate::{ReplicateArgs, run_replicate};
 use crate::run_args::failed;
 use crate::shell_names;
 use crate::short_help;
-use crate::subscribe::{run_fanout, run_subscribe, run_subscribe_on, SubscribeArgs};
-use crate::sweep::{run_sweep, SweepArgs};
-use crate::tenants::{run_tenants, TenantsArgs};
-use crate::transport::{run_quic, run_server, QuicArgs, ServerArgs};
+use crate::subscribe::{SubscribeArgs, run_fanout, run_subscribe, run_subscribe_on};
+use crate::sweep::{SweepArgs, run_sweep};
+use crate::tenants::{TenantsArgs, run_tenants};
+use crate::transport::{QuicArgs, ServerArgs, run_quic, run_server};
 
 /// Load tool of felix-uring: publishes, measures, and verifies every acknowledged record.
 ///

@@ -160,7 +160,7 @@ pub fn plan_cpus(cpus: &[usize], brokers: usize, cores_per_broker: usize) -> Cpu
 
 /// The CPUs this process may use, in the order in which a broker would pin its cores to them.
 pub fn usable_cpus() -> Vec<usize> {
-    use shard_executor::topology::{allowed_cpus, place, CoreRequest, Topology};
+    use shard_executor::topology::{CoreRequest, Topology, allowed_cpus, place};
     let allowed = allowed_cpus().unwrap_or_default();
     let ordered = Topology::read_host().ok().and_then(|topology| {
         place(&CoreRequest::Count(allowed.len()), &topology, &allowed)

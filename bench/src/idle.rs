@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, Context, Result};
+use anyhow::{Context, Result, bail};
 use clap::Args;
 use felix_uring_cli::{CommandError, Exit};
 use felix_uring_server::cluster::{Cluster, ShardedSpec};
@@ -12,8 +12,8 @@ use serde::Serialize;
 use crate::cpu::{plan_cpus, process_cpu_seconds_of, resident_bytes_of, usable_cpus};
 use crate::forward::{metric, spec_of_own};
 use crate::place::WorkDir;
-use crate::report::{describe_host, Host};
-use crate::run_args::{failed, OutputArgs};
+use crate::report::{Host, describe_host};
+use crate::run_args::{OutputArgs, failed};
 use crate::units::parse_duration;
 
 /// How long all shards may take to open.

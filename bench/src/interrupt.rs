@@ -1,10 +1,10 @@
 //! SIGINT and SIGTERM: the first ends the load. A run on a running cluster is then still reported, and one on the tool's
 //! own brokers deletes its data.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use felix_uring_cli::{signals, CommandError};
+use felix_uring_cli::{CommandError, signals};
 
 /// Why a run ended early, for its report.
 pub(crate) const INTERRUPTED: &str = "it was interrupted";

@@ -5,19 +5,19 @@ use std::io::Write;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, Context, Result};
+use anyhow::{Context, Result, bail};
 use clap::Args;
 use felix_uring_cli::{CommandError, Exit};
 use felix_uring_server::cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
-use crate::client::{run_load, LoadSpec, Progress};
+use crate::client::{LoadSpec, Progress, run_load};
 use crate::cpu::{plan_cpus, usable_cpus};
-use crate::forward::{metric, read_back_shard, Destination, ForwardArgs};
+use crate::forward::{Destination, ForwardArgs, metric, read_back_shard};
 use crate::meter::Spread;
 use crate::place::random_u64;
 use crate::report::checked;
-use crate::run_args::{failed, OutputArgs, ServeArgs};
+use crate::run_args::{OutputArgs, ServeArgs, failed};
 use crate::units::{parse_bytes, parse_duration};
 use crate::verify::Ledger;
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use time::format_description::well_known::Rfc3339;
 
 use crate::forward::Bottleneck;
-use crate::meter::{merge_series, Latency, Spread};
+use crate::meter::{Latency, Spread, merge_series};
 use crate::report::{self, BrokerFacts, Described, RunReport, RunResult};
 use crate::run_args::OutputArgs;
 use crate::verify::Unverified;
@@ -181,7 +181,9 @@ impl Part {
             .map(|(a, b)| (a.started_s - b.started_s).abs())
             .fold(0.0, f64::max);
         match skew_s > MAX_SKEW * self.report.workload.duration_s {
-            true => Err(format!("its rounds began up to {skew_s:.1} s apart from the others; give all the same --start-at, with time to connect")),
+            true => Err(format!(
+                "its rounds began up to {skew_s:.1} s apart from the others; give all the same --start-at, with time to connect"
+            )),
             false => Ok(()),
         }
     }

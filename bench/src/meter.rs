@@ -446,9 +446,11 @@ mod tests {
             latency.record(n * 1_000);
         }
         let curve = latency.curve();
-        assert!(curve
-            .windows(2)
-            .all(|w| w[0].0 < w[1].0 && w[0].1 <= w[1].1));
+        assert!(
+            curve
+                .windows(2)
+                .all(|w| w[0].0 < w[1].0 && w[0].1 <= w[1].1)
+        );
         let &(q, us) = curve.last().unwrap();
         assert_eq!(q, 1.0);
         assert!((9_990.0..10_020.0).contains(&us));

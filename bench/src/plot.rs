@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use felix_uring_cli::CommandError;
-use serde::de::DeserializeOwned;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use crate::chart::{self, Line, Lines};
 use crate::forward::{Point, Sustained};
-use crate::meter::{point_s, SeriesPoint};
-use crate::report::{micros, read_json, RunReport, Workload};
+use crate::meter::{SeriesPoint, point_s};
+use crate::report::{RunReport, Workload, micros, read_json};
 use crate::{peers, sweep};
 
 /// Flags of `plot`.

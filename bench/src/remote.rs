@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::admin;
 use crate::client::{
-    fetch_layout, trust, trust_this_host, FelixNames, LoadError, ReadPlan, Target,
+    FelixNames, LoadError, ReadPlan, Target, fetch_layout, trust, trust_this_host,
 };
 use crate::report::{BrokerFacts, Described};
 
@@ -342,7 +342,10 @@ fn escape(name: &str) -> String {
 /// The first `connections` targets, since each needs a connection of its own. Warns if that leaves some out.
 pub(crate) fn connected(targets: &[Target], connections: usize) -> &[Target] {
     if connections < targets.len() {
-        eprintln!("felix-bench: warning: --connections {connections} reaches only that many of {} brokers", targets.len());
+        eprintln!(
+            "felix-bench: warning: --connections {connections} reaches only that many of {} brokers",
+            targets.len()
+        );
     }
     &targets[..connections.min(targets.len())]
 }

@@ -8,20 +8,20 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, Context, Result};
+use anyhow::{Context, Result, bail};
 use clap::Args;
 use felix_uring_cli::{CommandError, Exit};
 use serde::Serialize;
 
 use crate::admin;
 use crate::client::LoadSpec;
-use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
-use crate::forward::{compare_replicas, drive, Destination, ForwardArgs};
+use crate::cpu::{CpuPlan, plan_cpus, usable_cpus};
+use crate::forward::{Destination, ForwardArgs, compare_replicas, drive};
 use crate::limits;
 use crate::meter::{LatencySummary, Spread};
-use crate::place::{random_u64, WorkDir};
-use crate::report::{describe_host, Host, ReplicaCounts};
-use crate::run_args::{failed, OutputArgs};
+use crate::place::{WorkDir, random_u64};
+use crate::report::{Host, ReplicaCounts, describe_host};
+use crate::run_args::{OutputArgs, failed};
 use crate::schedule::Pace;
 use crate::units::{parse_bytes, parse_duration, parse_rate};
 

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{value_parser, Arg, ArgMatches, Command};
+use clap::{Arg, ArgMatches, Command, value_parser};
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::ids::ShardKind;
 
@@ -94,7 +94,9 @@ pub(crate) fn expand(
     } else if !is_given("addr") {
         if variable("FELIX_BROKERS").is_some() {
             let kind = kind.word();
-            eprintln!("felix-bench: starting brokers of its own; to load those of FELIX_BROKERS, name a {kind}/TENANT/NAMESPACE/NAME");
+            eprintln!(
+                "felix-bench: starting brokers of its own; to load those of FELIX_BROKERS, name a {kind}/TENANT/NAMESPACE/NAME"
+            );
         }
         return Ok(args);
     }

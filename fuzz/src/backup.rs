@@ -1,8 +1,8 @@
 //! The readers of a backup's manifests, data files and blocks.
 
 use felix_uring_protocol::backup::{
-    rebase_groups, renumber, Block, DataFile, FileReader, FileWriter, FootprintMeter, Manifest,
-    SavedLog, TimeLimit,
+    Block, DataFile, FileReader, FileWriter, FootprintMeter, Manifest, SavedLog, TimeLimit,
+    rebase_groups, renumber,
 };
 use felix_uring_protocol::ids::Generation;
 use felix_uring_protocol::wire::internal::ReplicaLog;
@@ -12,10 +12,12 @@ pub fn read_backup(data: &[u8]) {
     let crc = crc32fast::hash(&[b"1", data].concat());
     let checked = [format!("felix-uring backup 1 {crc:08x}\n").as_bytes(), data].concat();
     for manifest in [data, &checked].into_iter().flat_map(Manifest::decode) {
-        assert!(manifest
-            .logs()
-            .iter()
-            .all(|(_, _, log)| log.base <= log.end));
+        assert!(
+            manifest
+                .logs()
+                .iter()
+                .all(|(_, _, log)| log.base <= log.end)
+        );
         assert_eq!(Manifest::decode(&manifest.encode()).unwrap(), manifest);
     }
     read_blocks(data, 0);

@@ -3,9 +3,9 @@
 
 use bytes::Bytes;
 use felix_uring_protocol::wire::internal::{
-    decode_body, decode_frame, encode, hex, json, on_answer_event, on_request_event, DecodeError,
-    Extension, ExtensionKind, Frame, FrameReader, Handling, Header, Inbound, Kind, Message,
-    ReadEvent, HEADER_BYTES,
+    DecodeError, Extension, ExtensionKind, Frame, FrameReader, HEADER_BYTES, Handling, Header,
+    Inbound, Kind, Message, ReadEvent, decode_body, decode_frame, encode, hex, json,
+    on_answer_event, on_request_event,
 };
 
 /// The input must decode as one frame or fail with a typed error. A decoded frame must encode to the same bytes.

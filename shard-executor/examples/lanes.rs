@@ -9,11 +9,11 @@
 //! machines drift.
 
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use shard_executor::rt::{self, spawn_core, CoreSpec};
+use shard_executor::rt::{self, CoreSpec, spawn_core};
 use shard_executor::topology::{parse_cpu_list, pin_current_thread};
 use shard_executor::{Mesh, MeshPort};
 
@@ -58,7 +58,9 @@ fn main() {
     }
     for preempt_ms in [1, 10] {
         let (p50, p99) = percentiles(busy_delivery(&options, preempt_ms));
-        println!("message to a core busy in 300 us pieces, slice {preempt_ms} ms: p50 {p50:.0} us, p99 {p99:.0} us");
+        println!(
+            "message to a core busy in 300 us pieces, slice {preempt_ms} ms: p50 {p50:.0} us, p99 {p99:.0} us"
+        );
     }
     for spin_us in [0, options.spin_us] {
         let share = idle_share(&options, spin_us) * 100.0;

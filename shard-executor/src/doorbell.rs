@@ -6,7 +6,7 @@
 //! the sender writes the queue, then fences, then reads `parked`. In every interleaving either the
 //! receiver sees the item or the sender sees `parked`.
 
-use std::sync::atomic::{fence, AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use std::task::Context;
 
 use atomic_waker::AtomicWaker;

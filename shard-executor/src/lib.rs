@@ -54,7 +54,7 @@ mod small_pages;
 pub mod stall;
 pub mod topology;
 
-pub use inbox::{inbox, Inbox, InboxFull, InboxSender};
+pub use inbox::{Inbox, InboxFull, InboxSender, inbox};
 #[doc(hidden)]
 pub use membarrier::register_membarrier;
 pub use mesh::{LaneFull, Mesh, MeshPort};

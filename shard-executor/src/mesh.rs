@@ -16,12 +16,12 @@
 //! function is cheaper.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
 use crate::doorbell::Doorbell;
-use crate::lane::{lane, Receiver, Sender};
+use crate::lane::{Receiver, Sender, lane};
 
 /// How many items one lane may deliver before the next lane gets its turn in a drain.
 const LANE_QUANTUM: usize = 32;

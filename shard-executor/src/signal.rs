@@ -79,8 +79,8 @@ impl Signal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::atomic::{AtomicUsize, Ordering};
     use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
     use std::task::Wake;
 
     #[derive(Default)]
@@ -114,9 +114,11 @@ mod tests {
         );
         for count in [&first, &second] {
             let waker = Waker::from(count.clone());
-            assert!(signal
-                .poll_wait(&mut Context::from_waker(&waker))
-                .is_pending());
+            assert!(
+                signal
+                    .poll_wait(&mut Context::from_waker(&waker))
+                    .is_pending()
+            );
         }
         let twin = signal.clone();
         twin.set();

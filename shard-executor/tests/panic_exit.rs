@@ -3,7 +3,7 @@
 use std::process::{Command, Output};
 
 use shard_executor::panic_exit::PANIC_EXIT_CODE;
-use shard_executor::rt::{self, spawn_core, CoreSpec};
+use shard_executor::rt::{self, CoreSpec, spawn_core};
 
 const CASE: &str = "SHARD_EXECUTOR_PANIC_CASE";
 

@@ -9,16 +9,15 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
-use std::sync::{mpsc, Once};
+use std::sync::{Once, mpsc};
 use std::time::Instant;
 
-use clap::builder::{PossibleValue, PossibleValuesParser};
 use clap::Parser;
+use clap::builder::{PossibleValue, PossibleValuesParser};
 use felix_uring_sim::seeds::kept_seeds;
 use felix_uring_sim::{
-    keep_panics_for_reports, profile_names, run_etcd_seed, run_profile, run_scenario, run_seed,
-    run_seed_with_unsafe_promotion, scenario_aliases, scenario_names, search_successions,
-    SeedReport,
+    SeedReport, keep_panics_for_reports, profile_names, run_etcd_seed, run_profile, run_scenario,
+    run_seed, run_seed_with_unsafe_promotion, scenario_aliases, scenario_names, search_successions,
 };
 
 #[global_allocator]

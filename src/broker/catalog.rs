@@ -2,13 +2,13 @@
 
 pub use felix_uring::catalog::core_of;
 pub use felix_uring_protocol::catalog::{
-    check_accepted, check_transition, describe_changes, is_plain, nearest, padding_warning,
-    parse_catalog, parse_jwks, rank_nodes, Assignment, Catalog, CatalogDraft, CatalogError,
-    CatalogErrors, CatalogFile, CatalogWatch, Consistency, CorePins, DraftAssignment, DraftKey,
-    DraftNode, DraftSharded, DraftTenant, Faults, HostPort, HostPortError, JwksError, Located,
-    NameHasher, NameMap, NameSet, NodeIdx, NodeInfo, Quotas, RouteBuilder, RouteTable, Section,
-    ShardRoute, ShardedSpec, StreamRetention, StreamRoute, Tenant, TenantKey, TenantPolicy,
-    MAX_ERRORS, MAX_KEYS_PER_TENANT, MAX_REPLICAS, MAX_SHARDS, MORE_ERRORS,
+    Assignment, Catalog, CatalogDraft, CatalogError, CatalogErrors, CatalogFile, CatalogWatch,
+    Consistency, CorePins, DraftAssignment, DraftKey, DraftNode, DraftSharded, DraftTenant, Faults,
+    HostPort, HostPortError, JwksError, Located, MAX_ERRORS, MAX_KEYS_PER_TENANT, MAX_REPLICAS,
+    MAX_SHARDS, MORE_ERRORS, NameHasher, NameMap, NameSet, NodeIdx, NodeInfo, Quotas, RouteBuilder,
+    RouteTable, Section, ShardRoute, ShardedSpec, StreamRetention, StreamRoute, Tenant, TenantKey,
+    TenantPolicy, check_accepted, check_transition, describe_changes, is_plain, nearest,
+    padding_warning, parse_catalog, parse_jwks, rank_nodes,
 };
 
 pub mod etcd {
@@ -18,7 +18,7 @@ pub mod etcd {
 
     pub mod dormant {
         pub use felix_uring_protocol::catalog::etcd::dormant::{
-            Kept, Restore, RestoreTarget, REMOVAL_GRACE, RESTORES,
+            Kept, REMOVAL_GRACE, RESTORES, Restore, RestoreTarget,
         };
     }
 
@@ -29,12 +29,12 @@ pub mod etcd {
     }
 
     pub mod health {
-        pub use felix_uring_protocol::catalog::etcd::health::{names, Attention, CAUSES};
+        pub use felix_uring_protocol::catalog::etcd::health::{Attention, CAUSES, names};
     }
 
     pub mod import {
         pub use felix_uring_protocol::catalog::etcd::import::{
-            spec_of, steps, steps_with_slots, tenant_keys, tenant_of, Declarations,
+            Declarations, spec_of, steps, steps_with_slots, tenant_keys, tenant_of,
         };
     }
 
@@ -43,7 +43,7 @@ pub mod etcd {
     }
 
     pub mod later_fields {
-        pub use felix_uring_protocol::catalog::etcd::later_fields::{Field, CORES, REMOVED_KEYS};
+        pub use felix_uring_protocol::catalog::etcd::later_fields::{CORES, Field, REMOVED_KEYS};
     }
 
     pub mod member {
@@ -88,7 +88,7 @@ pub mod etcd {
 
     pub mod shard {
         pub use felix_uring_protocol::catalog::etcd::shard::{
-            min_in_sync, Goal, Phase, Replica, ShardState, Writer,
+            Goal, Phase, Replica, ShardState, Writer, min_in_sync,
         };
     }
 
@@ -98,16 +98,16 @@ pub mod etcd {
 
     pub mod store {
         pub use felix_uring_protocol::catalog::etcd::store::{
-            Body, Change, Entry, Health, LeaseId, Request, Response, Revision, Step, StoreError,
-            WatchEvent, MAX_STEPS, PAGE_KEYS,
+            Body, Change, Entry, Health, LeaseId, MAX_STEPS, PAGE_KEYS, Request, Response,
+            Revision, Step, StoreError, WatchEvent,
         };
     }
 
     pub mod values {
         pub use felix_uring_protocol::catalog::etcd::values::{
-            decode, encode, Cluster, ClusterState, Gone, Holder, Id, Intent, Live, Node,
-            PlannerLimits, PublicKey, Spec, TenantKeys, Unknown, IDENTITY_PROVIDERS,
-            ISSUER_OPTIONS, MAX_SHARDS, SHORT_LEASES, TENANT_RESTRICTIONS,
+            Cluster, ClusterState, Gone, Holder, IDENTITY_PROVIDERS, ISSUER_OPTIONS, Id, Intent,
+            Live, MAX_SHARDS, Node, PlannerLimits, PublicKey, SHORT_LEASES, Spec,
+            TENANT_RESTRICTIONS, TenantKeys, Unknown, decode, encode,
         };
     }
 
@@ -118,7 +118,7 @@ pub mod etcd {
 
 pub mod guard {
     pub use felix_uring_protocol::catalog::guard::{
-        fingerprint, Grace, Guard, Identity, Limits, Lowered, Stored,
+        Grace, Guard, Identity, Limits, Lowered, Stored, fingerprint,
     };
 }
 
@@ -140,8 +140,8 @@ pub mod pin {
 
 pub mod policy {
     pub use felix_uring_protocol::catalog::policy::{
-        format_time, parse_time, subject_warning, Quotas, TenantPolicy, MAX_QUOTA,
-        MAX_REVOKED_SUBJECTS,
+        MAX_QUOTA, MAX_REVOKED_SUBJECTS, Quotas, TenantPolicy, format_time, parse_time,
+        subject_warning,
     };
 }
 
@@ -158,7 +158,7 @@ pub mod engine {
 
     pub mod etcd {
         pub use felix_uring_server::etcd::grpc::{
-            progress_request, token, AnswerError, Call, Keyspace,
+            AnswerError, Call, Keyspace, progress_request, token,
         };
     }
 

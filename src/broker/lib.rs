@@ -19,11 +19,11 @@ pub use {
 #[doc(hidden)]
 pub mod backup {
     pub use felix_uring_protocol::backup::{
-        access_digest, digest, encode_batch, full_access_digest, last_of_use, log_directory,
-        rebase_groups, renumber, restore_name, start_of_next_use, start_of_use, totals, Block,
-        BrokerFacts, CatalogDigests, DataFile, FileReader, FileWriter, Footprint, FootprintMeter,
-        FormatError, Gap, Inquiry, Manifest, Notes, Pins, SavedLog, SavedShard, ShardRoom,
-        TimeLimit, BLOCK_BYTES, BLOCK_RECORDS, UNPINNED,
+        BLOCK_BYTES, BLOCK_RECORDS, Block, BrokerFacts, CatalogDigests, DataFile, FileReader,
+        FileWriter, Footprint, FootprintMeter, FormatError, Gap, Inquiry, Manifest, Notes, Pins,
+        SavedLog, SavedShard, ShardRoom, TimeLimit, UNPINNED, access_digest, digest, encode_batch,
+        full_access_digest, last_of_use, log_directory, rebase_groups, renumber, restore_name,
+        start_of_next_use, start_of_use, totals,
     };
 }
 
@@ -32,7 +32,7 @@ pub mod driver {
     pub use felix_uring::driver::{core, quic};
 
     pub mod catalog_outbox {
-        pub use felix_uring_server::host::catalog_outbox::{Outbox, INBOX_CAPACITY};
+        pub use felix_uring_server::host::catalog_outbox::{INBOX_CAPACITY, Outbox};
     }
 
     // 0.6.0 exported this module, though none of its items.
@@ -41,7 +41,7 @@ pub mod driver {
 
 #[doc(hidden)]
 pub mod dump {
-    pub use felix_uring_server::dump::{write_record, Show};
+    pub use felix_uring_server::dump::{Show, write_record};
 }
 
 #[doc(hidden)]
@@ -53,7 +53,7 @@ pub mod home {
 pub mod logging {
     pub use felix_uring_engine::throttle::Throttle;
     pub use felix_uring_server::logging::{
-        dropped_lines, flush, one_line, start_writer, write_line, Stderr,
+        Stderr, dropped_lines, flush, one_line, start_writer, write_line,
     };
 }
 
@@ -61,15 +61,15 @@ pub mod logging {
 pub mod shared {
     pub use felix_uring_engine::shared::{
         AcceptedPeersSnapshot, BehindSnapshot, CatalogSnapshot, CertificateConnections, CorePace,
-        CoreSnapshot, DiskLayout, HaltedSnapshot, HeldSnapshot, MemberSnapshot, NodeInfo,
-        PathSnapshot, PeerSnapshot, ProcessUsage, Readiness, ReplicationSnapshot, ShardFailure,
-        ShardSnapshot, SharedAgreement, SharedState, StorageSnapshot, WriteCounts, LIVE_SILENCE,
+        CoreSnapshot, DiskLayout, HaltedSnapshot, HeldSnapshot, LIVE_SILENCE, MemberSnapshot,
+        NodeInfo, PathSnapshot, PeerSnapshot, ProcessUsage, Readiness, ReplicationSnapshot,
+        ShardFailure, ShardSnapshot, SharedAgreement, SharedState, StorageSnapshot, WriteCounts,
     };
 
     pub mod lag {
         pub use felix_uring_engine::shared::lag::{
-            merge, CoreLag, CoreSizes, FollowerLag, FollowerState, GroupLag, Inquiry, LagInquiry,
-            SubscriberCursor,
+            CoreLag, CoreSizes, FollowerLag, FollowerState, GroupLag, Inquiry, LagInquiry,
+            SubscriberCursor, merge,
         };
     }
 }

@@ -68,17 +68,25 @@ impl Lost {
     /// All that may go with these records. Nobody can read them, so their kinds are unknown.
     fn effects(&self, log: ReplicaLog) -> Vec<String> {
         let effects: &[&str] = match log {
-ReplicaLog::Stream => &[
-"events: readers and groups skip these offsets",
-"commits: a key that they put or deleted has its earlier value again, or none if that was trimmed",
-"idempotent producers: one may be forgotten, or have a resent batch stored twice",
-"a trim: the records that it hid can be read again, unless they were deleted",
-],
-ReplicaLog::Cache => &["puts and deletes: each key has its earlier value again, or none if that was compacted; a lock may be given out twice"],
-ReplicaLog::Counters => &["additions: each is missing from its sum. A record that compaction wrote holds a counter's whole sum until then"],
-ReplicaLog::GroupCursors => &["positions: each group has its earlier one again, or starts anew if that was compacted"],
-ReplicaLog::GroupDeadLetters => &["dead letters: each is gone for good, or comes back if it was discarded or redriven"],
-};
+            ReplicaLog::Stream => &[
+                "events: readers and groups skip these offsets",
+                "commits: a key that they put or deleted has its earlier value again, or none if that was trimmed",
+                "idempotent producers: one may be forgotten, or have a resent batch stored twice",
+                "a trim: the records that it hid can be read again, unless they were deleted",
+            ],
+            ReplicaLog::Cache => &[
+                "puts and deletes: each key has its earlier value again, or none if that was compacted; a lock may be given out twice",
+            ],
+            ReplicaLog::Counters => &[
+                "additions: each is missing from its sum. A record that compaction wrote holds a counter's whole sum until then",
+            ],
+            ReplicaLog::GroupCursors => &[
+                "positions: each group has its earlier one again, or starts anew if that was compacted",
+            ],
+            ReplicaLog::GroupDeadLetters => &[
+                "dead letters: each is gone for good, or comes back if it was discarded or redriven",
+            ],
+        };
         let state = (log == ReplicaLog::Stream).then(|| match &self.values {
 Some(values) => format!("state: they hold {values}"),
 None => "state: if the stream has taken commits, up to the shard's WHOLE STATE. Once retention or a trim has deleted the commits, one record can hold the only copy of all keys and producers".to_owned(),
@@ -196,7 +204,9 @@ pub(super) fn run(args: &AcceptLossArgs, out: &mut dyn Write) -> Result<Exit, Co
             say(&format!("  {effect}"))?;
         }
         if has_other_damage {
-            say(&format!("{title}: it has damage that is not known to be a loss; start all its replicas, and see `felix-uring status` on its leader"))?;
+            say(&format!(
+                "{title}: it has damage that is not known to be a loss; start all its replicas, and see `felix-uring status` on its leader"
+            ))?;
             exit = Exit::Damaged;
         }
     }

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use clap::{ArgGroup, Args, Subcommand};
 use felix_uring_protocol::catalog::etcd::import::{spec_of, tenant_of};
-use felix_uring_protocol::catalog::guard::{kept_groups, Grace, Guard, Identity, Limits};
+use felix_uring_protocol::catalog::guard::{Grace, Guard, Identity, Limits, kept_groups};
 use felix_uring_protocol::catalog::layout::Layout;
 use felix_uring_protocol::catalog::pin::pin;
-use felix_uring_protocol::catalog::policy::{format_time, TenantPolicy};
+use felix_uring_protocol::catalog::policy::{TenantPolicy, format_time};
 use felix_uring_protocol::catalog::queue::queue_of;
 use felix_uring_protocol::catalog::transition::{faults, shard_fault};
 use felix_uring_protocol::catalog::{Catalog, CatalogErrors, CatalogFile, Consistency};
@@ -18,7 +18,7 @@ use felix_uring_protocol::machines::MonoTime;
 use felix_uring_server::lifecycle::disks::Disks;
 use felix_uring_server::lifecycle::identity::{files, inspect};
 
-use super::exit::{output_error, CommandError, Exit};
+use super::exit::{CommandError, Exit, output_error};
 use super::manage::queue::released_groups;
 use super::manage::retention::{deletions, limits_of};
 use super::manage::{access, describe_quotas};
@@ -40,9 +40,7 @@ enum Command {
         file: PathBuf,
     },
     /// Show what an edit would move, delete or let in; exit 2 if brokers would refuse the change
-    #[command(
-        after_help = "Example:\n  felix-uring catalog plan catalog.next --from catalog.toml"
-    )]
+    #[command(after_help = "Example:\n  felix-uring catalog plan catalog.next --from catalog.toml")]
     Plan(Edit),
     /// Add the assignments to an edited file that keep every shard where it is
     #[command(after_help = "Example:\n  \
@@ -195,8 +193,12 @@ fn in_force(from: &Path) -> Result<InForce, CommandError> {
 pub(super) fn risk(replicas: usize, consistency: Consistency, is_on_etcd: bool) -> Option<String> {
     let loss = match (replicas, consistency) {
         (..=1, _) => "with one replica, a lost disk loses all that it held",
-        (_, Consistency::Leader) if is_on_etcd => "with consistency leader, a failover can lose the newest acknowledged writes, except conditional ones and commits",
-        (_, Consistency::Leader) => "with consistency leader, a change of leader can lose the newest acknowledged writes, locks and commits included",
+        (_, Consistency::Leader) if is_on_etcd => {
+            "with consistency leader, a failover can lose the newest acknowledged writes, except conditional ones and commits"
+        }
+        (_, Consistency::Leader) => {
+            "with consistency leader, a change of leader can lose the newest acknowledged writes, locks and commits included"
+        }
         (_, Consistency::Quorum) => return None,
     };
     Some(format!(

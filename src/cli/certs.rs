@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use clap::Args;
 use felix_uring_protocol::ids::NodeId;
 use felix_uring_server::admin::health::items;
-use felix_uring_server::cluster::{open_or_create_signing_key, Authority, PkiError};
+use felix_uring_server::cluster::{Authority, PkiError, open_or_create_signing_key};
 use serde_json::json;
 
-use super::exit::{output_error, CommandError, Exit};
+use super::exit::{CommandError, Exit, output_error};
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
@@ -106,7 +106,9 @@ fn choose_names(
     for (name, count) in counts {
         // The name of a single other broker may be its own.
         if count > 1 && !args.names.contains(name) {
-            tracing::warn!("the certificate of {node} lacks {name}, which {count} other brokers have; if clients verify that name, add --name {name}");
+            tracing::warn!(
+                "the certificate of {node} lacks {name}, which {count} other brokers have; if clients verify that name, add --name {name}"
+            );
         }
     }
     args.names.clone()

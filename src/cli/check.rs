@@ -3,8 +3,8 @@
 use std::io::Write;
 
 use clap::Args;
-use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::HostPort;
+use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_server::config::{self, Config, HostArgs, Loaded, ServeArgs};
 use felix_uring_server::deployment;
 use felix_uring_server::lifecycle::{identity, preflight_report};
@@ -12,7 +12,7 @@ use felix_uring_server::preflight::{self, PreflightReport};
 use felix_uring_server::tls::served::{ClientTrust, ServedCertificate};
 
 use super::client_trust::TrustArgs;
-use super::exit::{output_error, CommandError, Exit};
+use super::exit::{CommandError, Exit, output_error};
 use super::manage::client_ports;
 use super::remote::link::Dialler;
 

@@ -3,20 +3,20 @@
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use felix_uring_protocol::units::time_flag;
 use felix_uring_server::admin::health::items;
 use felix_uring_server::cluster::{
-    data_permissions, BrokerProgram, Cluster, ClusterError, ClusterSpec, EtcdSpec, NodeExit,
-    PkiError, ShardedSpec, CACHE, NAMESPACE, STREAM, TENANT,
+    BrokerProgram, CACHE, Cluster, ClusterError, ClusterSpec, EtcdSpec, NAMESPACE, NodeExit,
+    PkiError, STREAM, ShardedSpec, TENANT, data_permissions,
 };
 use serde_json::Value;
 
-use super::exit::{output_error, CommandError, Exit};
+use super::exit::{CommandError, Exit, output_error};
 use super::status::fill;
 
 /// How often signals and brokers are looked at.
@@ -312,7 +312,10 @@ fn page(report: &Value) -> String {
         quoted(&fill(report, "<env>")),
     );
     let stream = format!("stream/{TENANT}/{NAMESPACE}/{STREAM}");
-    page += &fill(report, "\nCA           <ca>\nsigning key  <signing_key>\ntenant       <tenant>\ntoken        <token>\n");
+    page += &fill(
+        report,
+        "\nCA           <ca>\nsigning key  <signing_key>\ntenant       <tenant>\ntoken        <token>\n",
+    );
     page + &format!(
         "\nA first publish, from a second shell:\n\n\
          . {env}\n\

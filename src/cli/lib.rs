@@ -39,7 +39,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 #[doc(hidden)]
 pub use data::{read_token, signals};
-pub use exit::{CommandError, Exit, EXIT_HELP};
+pub use exit::{CommandError, EXIT_HELP, Exit};
 pub use generate::GenerateArgs;
 pub use logging::{LogArgs, LogFormat};
 

@@ -13,7 +13,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand, ValueEnum};
-use felix_uring_server::dump::{write_record, Show};
+use felix_uring_server::dump::{Show, write_record};
 use felix_uring_server::lifecycle::disks::Disks;
 use serde::Serialize;
 use serde_json::json;
@@ -22,7 +22,7 @@ use storage_uring::offline::{GroupView, OfflineLog, Reader, SegmentView};
 use storage_uring::recovery::{CoreVerdict, Damage, SettleStep};
 use storage_uring::{ReadError, RecoveryProgress, RecoveryReport, StorageError};
 
-use super::exit::{output_error, CommandError, Exit};
+use super::exit::{CommandError, Exit, output_error};
 use super::owner::ActingAs;
 use super::serve::command_error;
 

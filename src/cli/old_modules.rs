@@ -29,7 +29,7 @@ const OF_PROTOCOL: [(&str, &str); 1] = [("catalog::engine", "felix_uring_protoco
 const OF_SERVER: [(&str, &str); 1] = [("cli", "felix_uring_cli")];
 
 /// The directives that select today what those of `filter` selected before.
-pub(super) fn directives(filter: &str) -> impl Iterator<Item = Directive> {
+pub(super) fn directives(filter: &str) -> impl Iterator<Item = Directive> + use<> {
     let mut renamed: Vec<_> = filter.split(',').flat_map(|it| rename(it.trim())).collect();
     // A directive replaces an earlier one for the same module, and the one with the longer old path has to win.
     renamed.sort_by_key(|(old_length, _)| *old_length);
@@ -59,9 +59,9 @@ fn rename(directive: &str) -> Vec<(usize, String)> {
 
 #[cfg(test)]
 mod tests {
-    use tracing::{enabled, Level};
-    use tracing_subscriber::layer::SubscriberExt;
+    use tracing::{Level, enabled};
     use tracing_subscriber::EnvFilter;
+    use tracing_subscriber::layer::SubscriberExt;
 
     /// Whether `filter` lets through the debug lines of peer links, of the real host, of the start and of etcd.
     fn selects(filter: &str) -> [bool; 4] {

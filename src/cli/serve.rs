@@ -5,7 +5,7 @@ use std::io::Write;
 use felix_uring_server::config::{self, Config, ServeArgs};
 use felix_uring_server::lifecycle::{self, ServeError};
 
-use super::exit::{output_error, CommandError, Exit};
+use super::exit::{CommandError, Exit, output_error};
 use super::owner::ActingAs;
 
 /// Runs a broker until a signal stops it, unless only a check or a print was asked for.

@@ -13,10 +13,10 @@ use felix_uring_server::admin::{AdminClient, HttpError, HttpResponse};
 use felix_uring_server::config::AdminArgs;
 use felix_uring_server::logging::one_line;
 use felix_uring_server::tls::served::{ClientTrust, ServedCertificate};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use super::client_trust::{TrustArgs, FITS_NONE, RENEWAL_PATIENCE};
-use super::exit::{output_error, CommandError, Exit};
+use super::client_trust::{FITS_NONE, RENEWAL_PATIENCE, TrustArgs};
+use super::exit::{CommandError, Exit, output_error};
 use page::{caught_up_text, lag_text, ready_text, status_text};
 pub(super) use page::{fill, table};
 
@@ -336,7 +336,7 @@ fn fetch_lag(port: &Port) -> Result<Value, CommandError> {
                 return Err(unreachable(HttpError::NotHttp {
                     addr,
                     why: "/lag is not JSON: is this an older release?",
-                }))
+                }));
             }
         }
         std::thread::sleep(RETRY_PERIOD);

@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
-use felix_uring_protocol::auth::{mint, AuthError, MintError, MintRequest, SigningKey};
+use felix_uring_protocol::auth::{AuthError, MintError, MintRequest, SigningKey, mint};
 use felix_uring_protocol::ids::TenantId;
 use felix_uring_server::cluster::data_permissions;
 use serde_json::json;
 
-use super::exit::{output_error, CommandError, Exit};
+use super::exit::{CommandError, Exit, output_error};
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
@@ -149,9 +149,11 @@ mod tests {
     #[test]
     fn names_are_not_empty() {
         assert_eq!(parse_tenant("t1"), Ok("t1".to_owned()));
-        assert!(parse_tenant("")
-            .expect_err("empty")
-            .contains("name a tenant"));
+        assert!(
+            parse_tenant("")
+                .expect_err("empty")
+                .contains("name a tenant")
+        );
         for bad in ["", "  "] {
             assert_eq!(not_empty(bad), Err("must not be empty".to_owned()));
         }

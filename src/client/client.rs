@@ -13,7 +13,7 @@ use felix_uring_protocol::ids::ShardKind;
 use felix_uring_protocol::wire::client::messages::{
     OwnedKind, ShardOwners, ShardOwnersView, StartAt, Subscribe, Topology, TopologyView,
 };
-use felix_uring_protocol::wire::client::{encode_message, Message, RetryClass};
+use felix_uring_protocol::wire::client::{Message, RetryClass, encode_message};
 use futures_util::future::{join_all, select_ok};
 use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;

@@ -19,7 +19,7 @@ use tokio::sync::{Mutex, Semaphore};
 
 use crate::login::Login;
 use crate::pipeline::Pipelines;
-use crate::{endpoint_for, Attempt, Fault};
+use crate::{Attempt, Fault, endpoint_for};
 
 const KEEP_ALIVES_IN_A_TIMEOUT: u32 = 6;
 const LONGEST_KEEP_ALIVE: Duration = Duration::from_secs(2);

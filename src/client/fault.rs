@@ -49,7 +49,9 @@ impl Fault {
     }
 
     pub fn lost_batches() -> Self {
-        Self::failed("the shard no longer knows of lines that it had acknowledged; a failover can lose them unless the stream's consistency is quorum")
+        Self::failed(
+            "the shard no longer knows of lines that it had acknowledged; a failover can lose them unless the stream's consistency is quorum",
+        )
     }
 
     /// Whether the broker no longer accepts the token at all.
@@ -88,7 +90,7 @@ impl Fault {
                 ..
             }) => return Self::Refused(refusal),
             ToClient::Ack(_) | ToClient::Events(_) => {
-                return Self::lost("an unexpected binary frame")
+                return Self::lost("an unexpected binary frame");
             }
         };
         match answer {

@@ -16,7 +16,7 @@ mod offsets;
 mod pipeline;
 mod socket;
 
-pub use client::{encode, Client, Outage};
+pub use client::{Client, Outage, encode};
 pub use connection::{Connection, Dialler, Frames, Stream, Subscription};
 pub use fault::{Attempt, Fault};
 pub use offsets::Lookup;

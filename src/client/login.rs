@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use felix_uring_protocol::wire::client::messages::Auth;
 
-use crate::{encode, Attempt};
+use crate::{Attempt, encode};
 
 /// A token is used for so long before its source is asked again.
 const RENEWAL_PERIOD: Duration = Duration::from_millis(250);

@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
+use felix_uring_protocol::wire::client::Message;
 use felix_uring_protocol::wire::client::later::{self, LogStart, LogStartView};
 use felix_uring_protocol::wire::client::messages::{StreamRead, StreamRecord, StreamRecords};
-use felix_uring_protocol::wire::client::Message;
 
-use crate::{encode, request, Attempt, Client, Connection, Fault, Outage};
+use crate::{Attempt, Client, Connection, Fault, Outage, encode, request};
 
 const PAGE_BYTES: u64 = 256 << 10;
 /// A full page, in base64 and with its offsets and times, is shorter. A page with one huge record is not.
@@ -149,7 +149,7 @@ impl Client {
                 let page: StreamRecords = match self.call(shard, &request).await {
                     // Retention has overtaken the search.
                     Err(Fault::OutOfRange(range)) if range.available > range.requested => {
-                        return Ok(range.available)
+                        return Ok(range.available);
                     }
                     page => page?,
                 };

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use felix_uring_protocol::wire::client::messages::GroupRecords;
 use quinn::SendStream;
-use tokio::sync::{oneshot, Mutex, OnceCell};
+use tokio::sync::{Mutex, OnceCell, oneshot};
 
 use crate::{Attempt, Connection, Fault, Frames};
 

@@ -2,18 +2,18 @@
 
 pub mod repair;
 
-pub use felix_uring_protocol::machines::{prefetch, MonoTime};
+pub use felix_uring_protocol::machines::{MonoTime, prefetch};
 
 pub mod admission {
     pub use felix_uring_protocol::machines::admission::{
-        Admission, Path, Permit, EXPIRY_PERIOD, MIN_WINDOW_DIVISOR,
+        Admission, EXPIRY_PERIOD, MIN_WINDOW_DIVISOR, Path, Permit,
     };
 }
 
 pub mod agreement {
     pub use felix_uring_protocol::machines::agreement::{
-        stream_key, Agreement, Concern, LimitTable, Limits, Policy, Report, Survey, Time,
-        OBEYS_TRIMS,
+        Agreement, Concern, LimitTable, Limits, OBEYS_TRIMS, Policy, Report, Survey, Time,
+        stream_key,
     };
 }
 
@@ -24,52 +24,52 @@ pub mod backoff {
 pub mod cache {
     pub use felix_uring_protocol::machines::cache::{
         Applied, CacheFailure, CacheIndex, CacheLog, CacheReply, CacheRequest, Compaction,
-        CompactionLimits, CompactionStep, Copy, CounterIndex, LogIndex, LogUse, Lookup, Operation,
-        Overflow, OwnerClock, Prefixes, RecordFault, Served, Staged, StagedAdd, StagedWrite,
-        Versioned, WatchOpened, WatchStart, Written, NO_OP_KEY,
+        CompactionLimits, CompactionStep, Copy, CounterIndex, LogIndex, LogUse, Lookup, NO_OP_KEY,
+        Operation, Overflow, OwnerClock, Prefixes, RecordFault, Served, Staged, StagedAdd,
+        StagedWrite, Versioned, WatchOpened, WatchStart, Written,
     };
 
     pub mod record {
         pub use felix_uring_protocol::machines::cache::record::{
-            copied_version, is_copy, is_delete, CounterRecord, RecordFault, ValueRecord, HEAD_BYTES,
+            CounterRecord, HEAD_BYTES, RecordFault, ValueRecord, copied_version, is_copy, is_delete,
         };
     }
 
     pub mod watch {
         pub use felix_uring_protocol::machines::cache::watch::{
-            changed_key, event_of, Held, WatchFilter, WatchOpened, WatchStart,
+            Held, WatchFilter, WatchOpened, WatchStart, changed_key, event_of,
         };
     }
 }
 
 pub mod client_code {
     pub use felix_uring_protocol::machines::client_code::{
-        draining, invalid, isolated, of_append_failure, of_indeterminate, of_refused,
-        of_refused_batch, of_route_refusal, unacknowledged, AppendFailure,
+        AppendFailure, draining, invalid, isolated, of_append_failure, of_indeterminate,
+        of_refused, of_refused_batch, of_route_refusal, unacknowledged,
     };
 }
 
 pub mod client_session {
     pub use felix_uring_protocol::machines::client_session::{
-        classify, classify_error, classify_inbound, classify_oversize, classify_publish,
-        cursor_error, event_stream_end, subscribed, watch_end, CacheRoutes, ConnectionClose,
-        ConnectionSession, DeclaredWidths, EventStreamEnd, Incoming, Isolation, IsolationDetector,
-        LargeAnswer, OwedId, PublishReply, RefusedFrame, Reply, Requested, StreamAction,
-        StreamDirection, StreamLimits, StreamSession, TooManyWidths, Verdict, WatchResumes, Width,
-        Written, MAX_DECLARED_WIDTHS,
+        CacheRoutes, ConnectionClose, ConnectionSession, DeclaredWidths, EventStreamEnd, Incoming,
+        Isolation, IsolationDetector, LargeAnswer, MAX_DECLARED_WIDTHS, OwedId, PublishReply,
+        RefusedFrame, Reply, Requested, StreamAction, StreamDirection, StreamLimits, StreamSession,
+        TooManyWidths, Verdict, WatchResumes, Width, Written, classify, classify_error,
+        classify_inbound, classify_oversize, classify_publish, cursor_error, event_stream_end,
+        subscribed, watch_end,
     };
 }
 
 pub mod convert {
     pub use felix_uring_protocol::machines::convert::{
-        answer_of, decode_answer, failure_of_entry, family_of, family_of_op, forward_op_of,
-        greeting_of, refusal_of, BadAnswer, PeerReply,
+        BadAnswer, PeerReply, answer_of, decode_answer, failure_of_entry, family_of, family_of_op,
+        forward_op_of, greeting_of, refusal_of,
     };
 }
 
 pub mod correlation {
     pub use felix_uring_protocol::machines::correlation::{
-        AnswerShape, Completion, Family, InFlightFull, Slots, MAX_SLOTS,
+        AnswerShape, Completion, Family, InFlightFull, MAX_SLOTS, Slots,
     };
 }
 
@@ -97,8 +97,8 @@ pub mod group {
 
     pub mod entry {
         pub use felix_uring_protocol::machines::group::entry::{
-            dead_key, of_dead_key, of_position_value, position_value, restore, DeadEntry,
-            EntryFault, KnownEnds,
+            DeadEntry, EntryFault, KnownEnds, dead_key, of_dead_key, of_position_value,
+            position_value, restore,
         };
     }
 
@@ -109,8 +109,8 @@ pub mod group {
 
 pub mod handshake {
     pub use felix_uring_protocol::machines::handshake::{
-        CloseCause, CloseReason, DiallerHandshake, DiallerStep, HandshakeFailure, Incoming,
-        ListenerAction, ListenerHandshake, PeerIdentity, StreamPlace, HELLO_CORRELATION,
+        CloseCause, CloseReason, DiallerHandshake, DiallerStep, HELLO_CORRELATION,
+        HandshakeFailure, Incoming, ListenerAction, ListenerHandshake, PeerIdentity, StreamPlace,
     };
 }
 
@@ -123,24 +123,24 @@ pub mod outcome {
 
 pub mod ownership {
     pub use felix_uring_protocol::machines::ownership::{
-        admit_forward, check_replication, names_are_complete, route_local, CredentialVerdict,
-        ForwardAdmission, Load, LocalRoute, Owner, ReplicaSetView, RouteRefusal, Serving,
-        ShardView, SHUTTING_DOWN,
+        CredentialVerdict, ForwardAdmission, Load, LocalRoute, Owner, ReplicaSetView, RouteRefusal,
+        SHUTTING_DOWN, Serving, ShardView, admit_forward, check_replication, names_are_complete,
+        route_local,
     };
 }
 
 pub mod peer {
     pub use felix_uring_protocol::machines::peer::{
-        Answer, ConnectionEpoch, Heartbeat, LinkAction, LinkClose, LinkCounters, LinkLimits,
-        LinkPhase, LinkReport, PeerLink, Placed, Request, StreamSlot, Streams, ALL_STREAMS,
-        MAX_STREAMS, PINGS_TO_SILENCE, REPLICATION_SLOT,
+        ALL_STREAMS, Answer, ConnectionEpoch, Heartbeat, LinkAction, LinkClose, LinkCounters,
+        LinkLimits, LinkPhase, LinkReport, MAX_STREAMS, PINGS_TO_SILENCE, PeerLink, Placed,
+        REPLICATION_SLOT, Request, StreamSlot, Streams,
     };
 }
 
 pub mod quota {
     pub use felix_uring_protocol::machines::quota::{
-        decode_report, encode_report, Allowance, CoreUse, Demand, Direction, Ledger, Limiter,
-        Totals, Use,
+        Allowance, CoreUse, Demand, Direction, Ledger, Limiter, Totals, Use, decode_report,
+        encode_report,
     };
 }
 
@@ -152,14 +152,14 @@ pub mod replication {
 
     pub mod follower {
         pub use felix_uring_protocol::machines::replication::follower::{
-            answer_of_outsider, DiskError, DiskWork, FollowerAction, FollowerLog, FollowerNote,
-            FollowerRequest, FollowerState, LogHealth, NextBatch, StoredReadError,
+            DiskError, DiskWork, FollowerAction, FollowerLog, FollowerNote, FollowerRequest,
+            FollowerState, LogHealth, NextBatch, StoredReadError, answer_of_outsider,
         };
 
         pub mod position {
             pub use felix_uring_protocol::machines::replication::follower::position::{
-                droppable, has_nothing_to_show, highest_start, is_below_the_unknown,
-                mark_at_first_contact, overlap, Positions, Undroppable,
+                Positions, Undroppable, droppable, has_nothing_to_show, highest_start,
+                is_below_the_unknown, mark_at_first_contact, overlap,
             };
         }
     }
@@ -170,25 +170,25 @@ pub mod replication {
 
     pub mod history {
         pub use felix_uring_protocol::machines::replication::history::{
-            trusted_commit, History, HistoryEntry, Newest, MAX_HISTORY_ENTRIES,
+            History, HistoryEntry, MAX_HISTORY_ENTRIES, Newest, trusted_commit,
         };
     }
 
     pub mod leader {
         pub use felix_uring_protocol::machines::replication::leader::{
-            takeover_wait, Answered, Ask, AskId, Asked, Cursor, CursorPhase, Dispute, Fetched,
-            FollowerFacts, FollowerIdx, FollowerPosition, HaltReason, HaltedReplica, HeldBackBy,
-            InSyncSpec, LeadRefusal, LogStart, LogView, MajorityAlone, Opening, OpeningPhase,
-            OwnRun, PauseCause, QuorumMark, QuorumWaits, Readable, RebuildSlots, Report,
-            ReportGate, ReportId, ShardEvent, ShardLeader, ShardSpec, ShipLimits, ShownMark,
-            Speeds, Stuck, Submitted,
+            Answered, Ask, AskId, Asked, Cursor, CursorPhase, Dispute, Fetched, FollowerFacts,
+            FollowerIdx, FollowerPosition, HaltReason, HaltedReplica, HeldBackBy, InSyncSpec,
+            LeadRefusal, LogStart, LogView, MajorityAlone, Opening, OpeningPhase, OwnRun,
+            PauseCause, QuorumMark, QuorumWaits, Readable, RebuildSlots, Report, ReportGate,
+            ReportId, ShardEvent, ShardLeader, ShardSpec, ShipLimits, ShownMark, Speeds, Stuck,
+            Submitted, takeover_wait,
         };
     }
 
     pub mod types {
         pub use felix_uring_protocol::machines::replication::types::{
-            is_a_state, is_main, kind_of, log_word, logs_of, LogState, ReplicaLog, ReplicaLogKey,
-            ReplicaStatus, ReplicaView, ReplicateAnswer, ReplicateBody, ReplicateRequest,
+            LogState, ReplicaLog, ReplicaLogKey, ReplicaStatus, ReplicaView, ReplicateAnswer,
+            ReplicateBody, ReplicateRequest, is_a_state, is_main, kind_of, log_word, logs_of,
         };
     }
 
@@ -199,7 +199,7 @@ pub mod replication {
 
 pub mod scheduler {
     pub use felix_uring_protocol::machines::scheduler::{
-        Activity, Scheduler, BACKGROUND, CATCH_UP, IN_FLIGHT_BYTES,
+        Activity, BACKGROUND, CATCH_UP, IN_FLIGHT_BYTES, Scheduler,
     };
 }
 
@@ -213,10 +213,11 @@ pub mod stop {
 
 pub mod stream {
     pub use felix_uring_protocol::machines::stream::{
+        COMMIT_VERSION, COPY_MARK, Carry, CarryStep, CarryView, CommitRecord, Floor, HeadTrim,
+        IndexLimits, Label, Labels, MAX_TRIM_NOTE_BYTES, Obstacle, PLAIN_LABEL_BYTES,
+        PlainTail as PlainRun, Produced, Sequenced, StateAt, StreamIndex, TimeSearch, TrimSearch,
         empty_copy, encode_record, into_events, is_valid_commit, marks_bytes, marks_in, marks_of,
-        plain_label, Carry, CarryStep, CarryView, CommitRecord, Floor, HeadTrim, IndexLimits,
-        Label, Labels, Obstacle, PlainTail as PlainRun, Produced, Sequenced, StateAt, StreamIndex,
-        TimeSearch, TrimSearch, COMMIT_VERSION, COPY_MARK, MAX_TRIM_NOTE_BYTES, PLAIN_LABEL_BYTES,
+        plain_label,
     };
 }
 

@@ -1,9 +1,9 @@
 //! The items of the simulator that 0.6.0 exported.
 
 pub use felix_uring_sim::{
-    keep_panics_for_reports, profile_names, run_etcd_seed, run_profile, run_scenario, run_seed,
-    run_seed_with_unsafe_promotion, scenario_aliases, scenario_names, search_successions, Fault,
-    ReadingCounts, ReplicationCounts, SeedReport,
+    Fault, ReadingCounts, ReplicationCounts, SeedReport, keep_panics_for_reports, profile_names,
+    run_etcd_seed, run_profile, run_scenario, run_seed, run_seed_with_unsafe_promotion,
+    scenario_aliases, scenario_names, search_successions,
 };
 
 pub mod applications {
@@ -11,7 +11,7 @@ pub mod applications {
 }
 
 pub mod catalog {
-    pub use felix_uring_sim::catalog::{shard_id, Acknowledge, Assignment, Shard, SimCatalog};
+    pub use felix_uring_sim::catalog::{Acknowledge, Assignment, Shard, SimCatalog, shard_id};
 }
 
 pub mod check {
@@ -28,7 +28,7 @@ pub mod check {
     }
 
     pub mod refusals {
-        pub use felix_uring_sim::check::refusals::{refused_for, RefusedFor};
+        pub use felix_uring_sim::check::refusals::{RefusedFor, refused_for};
     }
 
     pub mod replication {
@@ -41,13 +41,13 @@ pub mod check {
 }
 
 pub mod consumers {
-    pub use felix_uring_sim::consumers::{group_name, Consumers, GroupAt};
+    pub use felix_uring_sim::consumers::{Consumers, GroupAt, group_name};
 }
 
 pub mod core {
     pub use felix_uring_sim::core::{
-        logs_of_shard, stream_of, Core, CoreInput, GroupLife, LaneMsg, MemberMsg, ReaderAnswer,
-        ServeRefusal, Work, GROUP_LIMITS,
+        Core, CoreInput, GROUP_LIMITS, GroupLife, LaneMsg, MemberMsg, ReaderAnswer, ServeRefusal,
+        Work, logs_of_shard, stream_of,
     };
 }
 
@@ -70,11 +70,11 @@ pub mod figure_eight {
 }
 
 pub mod linearizability {
-    pub use felix_uring_sim::linearizability::{search, Unordered, Verdict, NEVER};
+    pub use felix_uring_sim::linearizability::{NEVER, Unordered, Verdict, search};
 }
 
 pub mod log {
-    pub use felix_uring_sim::log::{Began, Change, LogImage, LogKey, SimLog, HISTORY_BOUND};
+    pub use felix_uring_sim::log::{Began, Change, HISTORY_BOUND, LogImage, LogKey, SimLog};
 }
 
 pub mod mistakes {}
@@ -85,7 +85,7 @@ pub mod moves {
 
 pub mod network {
     pub use felix_uring_sim::network::{
-        Arrival, ConnId, Network, NetworkEvent, Side, IDLE_TIMEOUT_US,
+        Arrival, ConnId, IDLE_TIMEOUT_US, Network, NetworkEvent, Side,
     };
 }
 
@@ -106,7 +106,7 @@ pub mod reports {
 }
 
 pub mod seeds {
-    pub use felix_uring_sim::seeds::{kept_seeds, KeptSeed};
+    pub use felix_uring_sim::seeds::{KeptSeed, kept_seeds};
 }
 
 pub mod storage {
@@ -122,7 +122,7 @@ pub mod trace {
 }
 
 pub mod workload {
-    pub use felix_uring_sim::workload::{delta_of, RecordMark, Request, GOOD_CREDENTIAL};
+    pub use felix_uring_sim::workload::{GOOD_CREDENTIAL, RecordMark, Request, delta_of};
 }
 
 pub mod world {

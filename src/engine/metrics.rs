@@ -15,8 +15,8 @@ mod hub;
 mod labels;
 mod list;
 
-pub use cells::{Counter, Family, Gauge, Histogram, BUCKET_BOUNDS_US};
-pub use hub::{reference, HistogramTotals, MetricsHub};
+pub use cells::{BUCKET_BOUNDS_US, Counter, Family, Gauge, Histogram};
+pub use hub::{HistogramTotals, MetricsHub, reference};
 pub use labels::{
     AckOutcome, ClientCode, CloseReason, ConnectionRole, FrameFault, HaltLabel, HandshakeFault,
     InternalKind, PeerCode, ShipOutcome, SubscriberEnd, UnackedDrop, UnknownCause,

@@ -7,7 +7,7 @@ use std::fmt;
 use std::hash::{BuildHasher, BuildHasherDefault};
 use std::sync::Arc;
 
-use percent_encoding::{utf8_percent_encode, AsciiSet, NON_ALPHANUMERIC};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::hash::NameHasher;
 use crate::limits::MAX_NAME_BYTES;
@@ -32,7 +32,9 @@ pub enum NameError {
         max: usize,
     },
     /// A node id is not a DNS name.
-    #[error("node id {value:?} is not a DNS name: use letters, digits, '-' and '.', labels of 1 to 63 characters that neither start nor end with '-'")]
+    #[error(
+        "node id {value:?} is not a DNS name: use letters, digits, '-' and '.', labels of 1 to 63 characters that neither start nor end with '-'"
+    )]
     NotDns {
         /// The first 80 characters of the text.
         value: String,

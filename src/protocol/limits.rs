@@ -125,17 +125,37 @@ impl Limit {
     #[doc(hidden)]
     pub fn text(self) -> &'static str {
         match self {
-            Self::Groups => "the tenant holds its share of the 4096 active consumer groups of a core; an unused group leaves after ten minutes",
-            Self::StoredGroups => "the tenant holds its share of the 100,000 stored consumer groups of a core; delete unused ones",
-            Self::GroupRecords => "the tenant holds its share of the 1,000,000 unsettled records and dead letters of a core; settle or discard some",
-            Self::StateKeys => "the tenant holds its share of the 1 GiB for state keys of a core; delete keys",
-            Self::Snapshots => "the tenant holds its share of the watches that are still being sent their current values; try again",
-            Self::Subscriptions => "too many subscriptions: the tenant holds its share of max-subscriptions on this core",
-            Self::QueuedBytes => "unread answers fill the connection's or the tenant's share of client-queued-bytes; read them",
-            Self::BufferedBytes => "unfinished frames fill the connection's or the tenant's share of client-buffered-bytes",
+            Self::Groups => {
+                "the tenant holds its share of the 4096 active consumer groups of a core; an unused group leaves after ten minutes"
+            }
+            Self::StoredGroups => {
+                "the tenant holds its share of the 100,000 stored consumer groups of a core; delete unused ones"
+            }
+            Self::GroupRecords => {
+                "the tenant holds its share of the 1,000,000 unsettled records and dead letters of a core; settle or discard some"
+            }
+            Self::StateKeys => {
+                "the tenant holds its share of the 1 GiB for state keys of a core; delete keys"
+            }
+            Self::Snapshots => {
+                "the tenant holds its share of the watches that are still being sent their current values; try again"
+            }
+            Self::Subscriptions => {
+                "too many subscriptions: the tenant holds its share of max-subscriptions on this core"
+            }
+            Self::QueuedBytes => {
+                "unread answers fill the connection's or the tenant's share of client-queued-bytes; read them"
+            }
+            Self::BufferedBytes => {
+                "unfinished frames fill the connection's or the tenant's share of client-buffered-bytes"
+            }
             Self::CoreQueue => "the queue to the shard's core is full (lane-capacity)",
-            Self::PeerRequests => "the tenant holds its share of the owner's peer-inbound-in-flight",
-            Self::WaitingTime => "the shard's core, disk or followers are too busy to answer in time; send less, or add shards and brokers",
+            Self::PeerRequests => {
+                "the tenant holds its share of the owner's peer-inbound-in-flight"
+            }
+            Self::WaitingTime => {
+                "the shard's core, disk or followers are too busy to answer in time; send less, or add shards and brokers"
+            }
         }
     }
 }

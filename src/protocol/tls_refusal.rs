@@ -76,14 +76,20 @@ impl TlsRefusal {
         let why = match self {
             Self::NoCertificate => "none was presented; set the three peer TLS files on both sides",
             Self::UnknownIssuer => "another authority issued it; both sides need the same CA file",
-            Self::OutsideValidity => "it has expired or is not valid yet; renew it or check the clocks",
+            Self::OutsideValidity => {
+                "it has expired or is not valid yet; renew it or check the clocks"
+            }
             Self::WrongName => "it does not carry the node id as a DNS name, or cannot be decoded",
             Self::WrongUsage => "its usage lacks server or client; issue it with both",
             Self::Revoked => "it was withdrawn",
-            Self::NotAcceptable => "it is not acceptable as a broker's own, as an authority's is not",
+            Self::NotAcceptable => {
+                "it is not acceptable as a broker's own, as an authority's is not"
+            }
             Self::BadSignature => "its holder does not have the key",
             Self::WrongProtocol => {
-                return format!("{who} the connection: the brokers' protocol was not offered; is this the internal port?")
+                return format!(
+                    "{who} the connection: the brokers' protocol was not offered; is this the internal port?"
+                );
             }
             Self::Other => return format!("{who} the connection: the handshake failed"),
         };

@@ -106,7 +106,9 @@ fn node_id(node: usize) -> NodeId {
 }
 
 fn node_table(site: u64, node: usize) -> String {
-    format!("\n[[node]]\nid = 'n{node}'\nclient = '10.0.{site}.{node}:1'\ninternal = '10.0.{site}.{node}:2'\n")
+    format!(
+        "\n[[node]]\nid = 'n{node}'\nclient = '10.0.{site}.{node}:1'\ninternal = '10.0.{site}.{node}:2'\n"
+    )
 }
 
 fn token_key(site: u64, rotations: u64) -> String {

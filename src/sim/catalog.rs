@@ -10,8 +10,8 @@ use std::sync::Arc;
 use felix_uring_protocol::catalog::policy::Quotas;
 use felix_uring_protocol::catalog::queue::{FileKeys, QueueSettings};
 use felix_uring_protocol::catalog::{
-    core_of, parse_catalog, Catalog, CatalogDraft, Consistency, DraftAssignment, DraftKey,
-    DraftNode, DraftSharded, DraftTenant,
+    Catalog, CatalogDraft, Consistency, DraftAssignment, DraftKey, DraftNode, DraftSharded,
+    DraftTenant, core_of, parse_catalog,
 };
 use felix_uring_protocol::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
 use felix_uring_protocol::machines::replication::ReplicaView;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use felix_uring_protocol::catalog::Consistency;
 use felix_uring_protocol::ids::{Generation, NodeId, Offset};
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::replication::follower::FollowerRequest;
 use felix_uring_protocol::machines::replication::leader::{
     Answered, Ask, AskId, Fetched, FollowerIdx, LogStart, MajorityAlone, RebuildSlots, ShardEvent,
@@ -17,7 +18,6 @@ use felix_uring_protocol::machines::replication::leader::{
 use felix_uring_protocol::machines::replication::{
     FollowerLog, LogState, ReplicaLog, ReplicaView, ReplicateBody,
 };
-use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::Payloads;
 
 use super::random::Choices;
@@ -112,7 +112,7 @@ impl Leader {
                     ReplicateBody::records(from.0, payloads.expect("a short record"))
                 }
                 Ask::Bootstrap { .. } | Ask::Rebuild { .. } | Ask::Trim { .. } => {
-                    return Err(format!("I29: one of two clones asks for {:?}", asked.ask))
+                    return Err(format!("I29: one of two clones asks for {:?}", asked.ask));
                 }
             };
             let body = self.machine.with_commit(to, LOG, body);

@@ -1,8 +1,8 @@
 //! Chooses, injects and ends the simulator's network, disk, process and clock faults.
 
 use super::catalog::Acknowledge;
-use super::core::logs_of_shard;
 use super::core::CoreInput;
+use super::core::logs_of_shard;
 use super::disk::{Journal, LogImage, LogKey, SimLog};
 use super::env::{Env, Event, Fault, Plan};
 use super::operator::Replacement;

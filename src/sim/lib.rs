@@ -67,7 +67,7 @@ pub mod world;
 use std::any::Any;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::panic::{catch_unwind, AssertUnwindSafe};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 pub use check::readings::ReadingCounts;
 pub use env::Fault;

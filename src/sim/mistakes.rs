@@ -8,7 +8,7 @@ use felix_uring_protocol::catalog::{check_accepted, check_transition};
 use felix_uring_protocol::ids::{Generation, ShardId};
 
 use super::catalog::Assignment;
-use super::core::{logs_of_shard, CoreInput};
+use super::core::{CoreInput, logs_of_shard};
 use super::env::{Event, Fault};
 use super::world::World;
 

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use felix_uring_protocol::wire::internal::Payloads;
 
-use super::core::{logs_of_shard, CoreInput, Work};
+use super::core::{CoreInput, Work, logs_of_shard};
 use super::disk::{Journal, LogKey};
 use super::env::Fault;
 use super::features::Feature;
 use super::random::Choices;
-use super::workload::{record, Request};
+use super::workload::{Request, record};
 use super::world::World;
 
 const RUNS_PER_MILLE: u64 = 500;

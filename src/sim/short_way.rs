@@ -6,7 +6,7 @@ use std::cell::Cell;
 use felix_uring_engine::event_loop::host::Limits;
 
 use crate::world::World;
-use crate::{run_scenario, run_world, SeedReport};
+use crate::{SeedReport, run_scenario, run_world};
 
 thread_local! {
     /// The brokers of a world start while it is being made, so the switch cannot be a part of it.

@@ -4,7 +4,7 @@
 //! This is separate from the seed's cluster simulation, whose disks hold too little for segments to be freed or
 //! rewritten.
 
-use storage_uring::sim::{run_history, HistoryCounts};
+use storage_uring::sim::{HistoryCounts, run_history};
 
 /// Runs the storage history of a seed. Returns statistics of the run, or the text of the broken invariant.
 pub fn run(seed: u64) -> Result<HistoryCounts, String> {

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::queue::{set_queue, GroupOrder, QueueSettings};
+use felix_uring_protocol::catalog::queue::{GroupOrder, QueueSettings, set_queue};
 use felix_uring_protocol::machines::group::{GroupOp, GroupReply};
 
-use super::consumers::{group_name, poll, GroupAt};
+use super::consumers::{GroupAt, group_name, poll};
 use super::env::{CoreAt, Env};
 use super::random::Choices;
 use super::world::World;

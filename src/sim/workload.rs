@@ -5,7 +5,7 @@ use std::num::NonZeroU64;
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
-use felix_uring_protocol::auth::{mint, MintRequest, SigningKey};
+use felix_uring_protocol::auth::{MintRequest, SigningKey, mint};
 use felix_uring_protocol::machines::cache::{CacheRequest, Operation};
 use felix_uring_protocol::machines::forward::ForwardOp;
 use felix_uring_protocol::machines::stream::COMMIT_VERSION;

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::StorageError;
 use crate::faults::FaultPlan;
-use crate::format::segment::{MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES};
 use crate::format::ALIGN;
+use crate::format::segment::{MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES};
 use crate::recovery::SURVIVORS_MAX;
 
 /// How a write is made durable.

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::fair_queue::{FairQueue, Rate, LATENCY_GOAL};
+use crate::fair_queue::{FairQueue, LATENCY_GOAL, Rate};
 use crate::format::ALIGN;
 
 /// The weight of the foreground. That of upkeep is between 1 and the square of this.

@@ -79,9 +79,7 @@ pub enum StorageError {
     #[error("storage configuration: {0}")]
     Config(String),
     /// The storage's io_uring could not be set up.
-    #[error(
-        "io_uring cannot be set up: {0}; check kernel.io_uring_disabled and the memlock limit"
-    )]
+    #[error("io_uring cannot be set up: {0}; check kernel.io_uring_disabled and the memlock limit")]
     Ring(std::io::Error),
     /// The core log failed while it was in use.
     #[error("the core log has failed: {0}")]

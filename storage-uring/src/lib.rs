@@ -125,7 +125,7 @@ pub mod usage;
 pub mod walk;
 
 pub use config::{SegmentZeros, StorageConfig, SyncMethod};
-pub use dir_probe::{probe, DirProbe, ProbeError};
+pub use dir_probe::{DirProbe, ProbeError, probe};
 #[cfg(feature = "runtime")]
 pub use driver::Storage;
 pub use error::{AppendError, CommitError, LogError, ReadError, StorageError};
@@ -136,8 +136,8 @@ pub use machine::{
 };
 pub use name::{LogId, LogKind, LogName};
 pub use recovery::{
-    placement::Placement, recover, recover_with, ProgressView, RecoveredSet, RecoveryProgress,
-    RecoveryReport,
+    ProgressView, RecoveredSet, RecoveryProgress, RecoveryReport, placement::Placement, recover,
+    recover_with,
 };
 #[cfg(feature = "runtime")]
 pub use shard_executor::Signal;

@@ -116,7 +116,10 @@ impl From<Range<u64>> for Offsets {
 }
 
 /// The parts of `range` below and above `gone`.
-pub(crate) fn outside(range: Range<u64>, gone: &Range<u64>) -> impl Iterator<Item = Range<u64>> {
+pub(crate) fn outside(
+    range: Range<u64>,
+    gone: &Range<u64>,
+) -> impl Iterator<Item = Range<u64>> + use<> {
     let below = range.start..range.end.min(gone.start);
     let above = range.start.max(gone.end)..range.end;
     [below, above].into_iter().filter(|part| !part.is_empty())

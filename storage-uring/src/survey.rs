@@ -4,13 +4,13 @@
 use std::ops::Range;
 
 use crate::format::extent::{ExtentHeader, ExtentKind};
-use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
-use crate::format::rewritten::{piece_at, FrameHeader, FRAME_HEADER_BYTES};
+use crate::format::group::{GROUP_HEADER_BYTES, GroupHeader};
+use crate::format::rewritten::{FRAME_HEADER_BYTES, FrameHeader, piece_at};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
-use crate::format::{DataUuid, Place, ALIGN};
+use crate::format::{ALIGN, DataUuid, Place};
 use crate::name::LogId;
 use crate::offsets::Offsets;
-use crate::recovery::{corrupt_records, Window};
+use crate::recovery::{Window, corrupt_records};
 
 /// A core directory and the sequence of a segment in it.
 pub(crate) type SegmentId = (u16, u64);

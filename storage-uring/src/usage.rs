@@ -9,11 +9,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
+use crate::format::Place;
 use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::freed::FreedRun;
 use crate::format::group::GroupHeader;
-use crate::format::rewritten::{Rewritten, PIECE_HEADER_BYTES};
-use crate::format::Place;
+use crate::format::rewritten::{PIECE_HEADER_BYTES, Rewritten};
 use crate::name::LogId;
 use crate::rewrite::RewriteTotals;
 use crate::segment_index::Span;

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use crate::error::ReadError;
 use crate::format::extent::{ExtentHeader, ExtentKind};
-use crate::format::{align_up, record, HeaderFault, Place, ALIGN};
+use crate::format::{ALIGN, HeaderFault, Place, align_up, record};
 use crate::index::{Interval, Stretch};
 use crate::machine::ReadBatch;
 use crate::name::LogId;

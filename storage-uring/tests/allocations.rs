@@ -4,12 +4,12 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 use std::path::Path;
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicI64, Ordering};
 
-use shard_executor::rt::{spawn_core, CoreSpec};
+use shard_executor::rt::{CoreSpec, spawn_core};
 use storage_uring::slab::huge_slabs_made;
-use storage_uring::{recover, LogKind, LogName, LogRef, Storage, StorageConfig};
+use storage_uring::{LogKind, LogName, LogRef, Storage, StorageConfig, recover};
 
 thread_local! {
     static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
@@ -134,7 +134,9 @@ fn an_append_allocates_nothing() {
             append(&storage, &logs, 60_000, 2_000).await;
             count_two_runs(&storage, &logs).await
         });
-        println!("{shards} shards: {small} allocations for 4,000 appends, {large} for 40,000, {index} index entries");
+        println!(
+            "{shards} shards: {small} allocations for 4,000 appends, {large} for 40,000, {index} index entries"
+        );
         assert!(
             large < small + FEW,
             "{shards} shards: {small} allocations for 4,000 appends, {large} for 40,000"

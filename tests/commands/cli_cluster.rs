@@ -174,11 +174,13 @@ fn nodes_are_killed_frozen_and_restarted_one_by_one() {
     let spec = ClusterSpec::new(dir.path(), 2, BrokerProgram::serve_of(BINARY));
     let mut cluster = Cluster::start(&spec).unwrap();
     let first_pid = cluster.node(0).pid().unwrap();
-    assert!(cluster
-        .node(1)
-        .metrics()
-        .unwrap()
-        .contains("\nfelix_ready 1\n"));
+    assert!(
+        cluster
+            .node(1)
+            .metrics()
+            .unwrap()
+            .contains("\nfelix_ready 1\n")
+    );
 
     cluster.node_mut(0).kill().unwrap();
     assert_eq!(cluster.node(0).pid(), None);

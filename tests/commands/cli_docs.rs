@@ -87,7 +87,7 @@ fn metrics_the_manual_speaks_of_exist() {
 
 #[test]
 fn alerts_and_dashboard_use_metrics_that_exist() {
-    use felix_uring::admin::{get, AdminServer, NodeInfo, SharedState};
+    use felix_uring::admin::{AdminServer, NodeInfo, SharedState, get};
     let state = SharedState::new(NodeInfo::default(), metrics::MetricsHub::with_cores(1));
     let server = AdminServer::start(([127, 0, 0, 1], 0).into(), state).unwrap();
     let served = get(

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 
 use serde_json::Value;
-use shard_executor::rt::{spawn_core, CoreSpec};
-use storage_uring::{recover, LogKind, LogName, Storage, StorageConfig};
+use shard_executor::rt::{CoreSpec, spawn_core};
+use storage_uring::{LogKind, LogName, Storage, StorageConfig, recover};
 
 use crate::cli_help::{felix, text};
 
@@ -254,9 +254,11 @@ fn what_a_start_would_do_is_said_and_not_done() {
     // A real recovery makes the changes that `log inspect` predicted.
     drop(recover(dir.path(), 1).unwrap());
     let after = snapshot(dir.path());
-    assert!(!after
-        .keys()
-        .any(|file| file.ends_with(format!("seg-{:016x}.fxl", 0x90))));
+    assert!(
+        !after
+            .keys()
+            .any(|file| file.ends_with(format!("seg-{:016x}.fxl", 0x90)))
+    );
     let shortened = after
         .iter()
         .filter(|(file, bytes)| before.get(*file).is_some_and(|old| old.len() > bytes.len()));

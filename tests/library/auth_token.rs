@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use felix_uring::auth::{
-    mint, Action, AuthError, Credential, MintError, MintRequest, Resource, SigningKey, Verifier,
+    Action, AuthError, Credential, MintError, MintRequest, Resource, SigningKey, Verifier, mint,
 };
-use felix_uring::catalog::{parse_catalog, Catalog};
+use felix_uring::catalog::{Catalog, parse_catalog};
 use ring::signature::Ed25519KeyPair;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 const NOW: u64 = 1_800_000_000;
 

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use felix_uring::auth::{mint, Action, MintRequest, Resource, SigningKey, Verifier};
-use felix_uring::catalog::{parse_catalog, RouteTable};
+use felix_uring::auth::{Action, MintRequest, Resource, SigningKey, Verifier, mint};
+use felix_uring::catalog::{RouteTable, parse_catalog};
 use felix_uring::ids::NodeId;
 
 use crate::allocator::allocations;

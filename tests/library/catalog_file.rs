@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use felix_uring::catalog::{parse_catalog, Catalog, CatalogErrors, Consistency, NodeIdx};
+use felix_uring::catalog::{Catalog, CatalogErrors, Consistency, NodeIdx, parse_catalog};
 use felix_uring::wire::routing::Routing;
 
 const X: &str = "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo";
@@ -367,11 +367,13 @@ fn a_catalog_of_several_pieces_keeps_its_order_and_its_lines() {
     let mut text = good() + &(1..3000).map(stream).collect::<String>();
     text += &format!("[[tenant.key]]\nkid = 'late'\nx = '{X}'\n{}", stream(3000));
     let catalog = parse(&text).unwrap();
-    assert!(catalog
-        .streams()
-        .skip(1)
-        .map(|it| it.name.to_string())
-        .eq((1..=3000).map(|n| format!("s{n}"))));
+    assert!(
+        catalog
+            .streams()
+            .skip(1)
+            .map(|it| it.name.to_string())
+            .eq((1..=3000).map(|n| format!("s{n}")))
+    );
     assert_eq!(catalog.tenants()[0].keys.len(), 3);
     for slip in ["shards = 0", "shards = ", "[other]"] {
         let errors = parse(&(text.clone() + slip)).unwrap_err();

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use felix_uring::catalog::{parse_catalog, rank_nodes, Catalog, NodeIdx, RouteTable};
+use felix_uring::catalog::{Catalog, NodeIdx, RouteTable, parse_catalog, rank_nodes};
 use felix_uring::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
 use felix_uring_protocol::catalog::core_of;
 
@@ -203,9 +203,11 @@ fn a_file_gives_a_shard_the_same_core_on_all_brokers_and_spreads_them_evenly() {
                 counts.iter().max().unwrap() * 16 * 4 <= counts.iter().sum::<usize>() * 5,
                 "{counts:?}"
             );
-            assert!(table
-                .shards()
-                .all(|it| tables[0].shard(&it.shard_id).unwrap().core == it.core));
+            assert!(
+                table
+                    .shards()
+                    .all(|it| tables[0].shard(&it.shard_id).unwrap().core == it.core)
+            );
         }
     }
 }
@@ -214,7 +216,9 @@ fn a_file_gives_a_shard_the_same_core_on_all_brokers_and_spreads_them_evenly() {
 fn streams_at_the_end_of_a_file_move_no_shard_to_another_core() {
     let me = NodeId::new("broker-1").expect("a name");
     let [before, after] = [10, 15].map(|it| RouteTable::build(&big_catalog(it, 5), &me, 16));
-    assert!(before
-        .shards()
-        .all(|it| after.shard(&it.shard_id).unwrap().core == it.core));
+    assert!(
+        before
+            .shards()
+            .all(|it| after.shard(&it.shard_id).unwrap().core == it.core)
+    );
 }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use felix_uring::auth::SigningKey;
 use felix_uring::catalog::{
-    check_accepted, Catalog, CatalogDraft, CatalogFile, CatalogWatch, DraftAssignment, DraftNode,
-    DraftSharded, DraftTenant,
+    Catalog, CatalogDraft, CatalogFile, CatalogWatch, DraftAssignment, DraftNode, DraftSharded,
+    DraftTenant, check_accepted,
 };
 use felix_uring::ids::{Generation, ShardId};
 

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::cache::record::RecordFault;
 use felix_uring_protocol::machines::cache::{
     Applied, CacheIndex, CacheLog, Compaction, CompactionLimits, CompactionStep, Copy, LogIndex,
     Lookup, Staged, Written,
 };
-use felix_uring_protocol::machines::MonoTime;
 use storage_uring::sim::Rng;
 
 const LIMITS: CompactionLimits = CompactionLimits {
@@ -338,7 +338,9 @@ fn run(is_counters: bool) {
             (world.passes, world.crashes)
         });
         let Ok(done) = done else {
-            panic!("seed {seed}: run again with FELIX_COMPACTION_SEED={seed} FELIX_COMPACTION_HISTORIES=1");
+            panic!(
+                "seed {seed}: run again with FELIX_COMPACTION_SEED={seed} FELIX_COMPACTION_HISTORIES=1"
+            );
         };
         passes += done.0;
         crashes += done.1;

@@ -4,12 +4,12 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use felix_uring::ids::{Generation, NodeId, Offset};
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::forward::{Forward, ForwardLimits, ForwardOp, Step};
 use felix_uring_protocol::machines::outcome::{
     Appended, ForwardKind, NotLeader, NotSentCause, Outcome, PeerCode, PeerError, Refused,
     RetryClass, SendResult, Target, UnknownCause,
 };
-use felix_uring_protocol::machines::MonoTime;
 use proptest::prelude::*;
 
 type R = Appended;

@@ -4,7 +4,7 @@ use felix_uring::ids::{Generation, NodeId, Offset};
 use felix_uring::wire::client::answers::CursorErrorReason;
 use felix_uring::wire::client::{Answer, ClientOffer, Request, ShardOwner};
 use felix_uring_protocol::machines::client_session::{
-    cursor_error, event_stream_end, subscribed, EventStreamEnd,
+    EventStreamEnd, cursor_error, event_stream_end, subscribed,
 };
 use felix_uring_protocol::machines::outcome::Target;
 use felix_uring_protocol::machines::subscription::Ended;

@@ -2,18 +2,18 @@
 
 use std::future::poll_fn;
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use felix_uring::driver::quic::probe::{client_tls, ProbeIdentity};
+use felix_uring::driver::quic::probe::{ProbeIdentity, client_tls};
 use felix_uring::driver::quic::{
-    bind_reuseport, client_config, ConnId, EndpointSpec, Pump, PumpConfig, PumpCounters, PumpEvent,
-    SendCounters, ServerSetup, ServerTls, SharedKeys, StreamId, TransportSettings, UdpIo,
-    SPIN_BUDGET,
+    ConnId, EndpointSpec, Pump, PumpConfig, PumpCounters, PumpEvent, SPIN_BUDGET, SendCounters,
+    ServerSetup, ServerTls, SharedKeys, StreamId, TransportSettings, UdpIo, bind_reuseport,
+    client_config,
 };
-use shard_executor::rt::{self, spawn_core, CoreSpec};
+use shard_executor::rt::{self, CoreSpec, spawn_core};
 
 const CLIENTS: usize = 12;
 const MESSAGE_BYTES: usize = 300_000;

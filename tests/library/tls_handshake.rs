@@ -5,8 +5,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use felix_uring::ids::NodeId;
 use felix_uring::tls::{
-    certificate_names_node, crypto_provider, peer_names, ClientCertSource, ClientTls, DevCa,
-    IssueRequest, PeerTls, PeerTlsPaths, RefusedBy, TlsRefusal,
+    ClientCertSource, ClientTls, DevCa, IssueRequest, PeerTls, PeerTlsPaths, RefusedBy, TlsRefusal,
+    certificate_names_node, crypto_provider, peer_names,
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};

@@ -140,9 +140,11 @@ fn the_authority_itself_as_own_certificate_is_named() {
     let cert_pem = bundle.ca.cert_pem().to_string();
     let key_pem = bundle.ca.key_pem();
     bundle.write(&IssuedCert { cert_pem, key_pem });
-    assert!(bundle
-        .faults()
-        .contains(&(TlsFaultKind::CaAsOwn, "cert.pem".to_string())));
+    assert!(
+        bundle
+            .faults()
+            .contains(&(TlsFaultKind::CaAsOwn, "cert.pem".to_string()))
+    );
 }
 
 #[test]
@@ -331,8 +333,9 @@ fn client_listener_certificates_are_checked_or_made() {
         "127.0.0.1".to_string(),
     ];
     let tls = ClientTls::load(&ClientCertSource::SelfSigned { names }, now_s()).expect("made");
-    assert!(tls
-        .self_signed_pem()
-        .is_some_and(|pem| pem.contains("BEGIN CERTIFICATE")));
+    assert!(
+        tls.self_signed_pem()
+            .is_some_and(|pem| pem.contains("BEGIN CERTIFICATE"))
+    );
     assert!(tls.watch(Instant::now()).is_none());
 }

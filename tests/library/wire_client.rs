@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use felix_uring::wire::client::{
-    json, Answer, FatalReason, Frame, FrameReader, HeaderError, ReadEvent, ReadLimits, Request,
-    ToBroker, ToClient,
+    Answer, FatalReason, Frame, FrameReader, HeaderError, ReadEvent, ReadLimits, Request, ToBroker,
+    ToClient, json,
 };
 use proptest::prelude::*;
 use serde_json::Value;

@@ -6,13 +6,13 @@ use felix_uring::wire::client::{PublishOutcome, RetryClass};
 use serde_json::Value;
 
 use crate::etcd::harness::{self, STREAMS};
-use crate::manage::{node, Operator};
+use crate::manage::{Operator, node};
 use crate::support::brokers::Brokers;
-use crate::support::client::{code_and_class, Stream};
+use crate::support::client::{Stream, code_and_class};
 use crate::support::command::{felix, run};
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, replicated};
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 const QUEUE: &str = STREAMS[0];
 const QUEUE_PATH: &str = "stream/t1/default/s0";

@@ -10,10 +10,10 @@ use felix_uring::cli::Cli;
 use felix_uring::config::SETTINGS;
 use serde_json::Value;
 
+use crate::support::PATIENCE;
 use crate::support::brokers::Brokers;
 use crate::support::command::run;
 use crate::support::replica_set::replicated;
-use crate::support::PATIENCE;
 
 /// The rest of each line of `interfaces.txt` that starts with `prefix`.
 fn released(prefix: &str) -> BTreeSet<String> {

@@ -5,14 +5,14 @@ use std::process::Command;
 use std::sync::Arc;
 
 use felix_uring::cluster::ShardedSpec;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use crate::backup::peer_settings;
-use crate::support::brokers::{scratch, Brokers};
+use crate::support::PATIENCE;
+use crate::support::brokers::{Brokers, scratch};
 use crate::support::command::{felix, run};
 use crate::support::lockstep::Lockstep;
 use crate::support::replica_set::replicated;
-use crate::support::PATIENCE;
 
 const SHARDS: u32 = 96;
 const WIDE: &str = "stream/t1/default/wide";

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use base64::prelude::{Engine, BASE64_STANDARD};
-use felix_uring::cluster::{ShardedSpec, CACHE, TENANT};
-use felix_uring::wire::client::messages::StartAt;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use felix_uring::cluster::{CACHE, ShardedSpec, TENANT};
 use felix_uring::wire::client::PublishOutcome;
-use serde_json::{json, Value};
+use felix_uring::wire::client::messages::StartAt;
+use serde_json::{Value, json};
 
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::client::{json_request, subscribe_frame, Answers, Client, Stream};
+use crate::support::client::{Answers, Client, Stream, json_request, subscribe_frame};
 use crate::support::owner::ScriptedOwner;
-use crate::support::{within, PATIENCE};
+use crate::support::{PATIENCE, within};
 
 const OTHER: &str = "t2";
 const MIB: usize = 1 << 20;

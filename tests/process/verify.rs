@@ -2,19 +2,19 @@
 
 use std::os::unix::fs::FileExt;
 
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 use storage_uring::LogKind;
 
 use crate::backup::peer_settings;
 use crate::etcd::harness;
 use crate::replication::damaged_replica::find;
+use crate::support::PATIENCE;
 use crate::support::brokers::Brokers;
-use crate::support::cache_client::{CacheClient, CACHE};
+use crate::support::cache_client::{CACHE, CacheClient};
 use crate::support::command::{felix, run};
 use crate::support::replica_set::{
-    assign, client, read_all, replicated, wait_open, wait_open_at, Log,
+    Log, assign, client, read_all, replicated, wait_open, wait_open_at,
 };
-use crate::support::PATIENCE;
 
 const STREAM: &str = "s0";
 const RECORDS: Log = Log::of(LogKind::Stream, STREAM);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
 
-use super::client::{code_and_class, Stream};
+use super::client::{Stream, code_and_class};
 
 /// The payload of each acknowledged record, by offset.
 pub type Acked = BTreeMap<u64, String>;

@@ -4,17 +4,17 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use felix_uring::auth::{mint, MintRequest};
+use felix_uring::auth::{MintRequest, mint};
 use felix_uring::cluster::{
-    open_or_create_signing_key, BrokerProgram, Cluster, ClusterSpec, NodeExit, ShardedSpec, KEY_ID,
-    TENANT,
+    BrokerProgram, Cluster, ClusterSpec, KEY_ID, NodeExit, ShardedSpec, TENANT,
+    open_or_create_signing_key,
 };
 use serde_json::Value;
 use tempfile::TempDir;
 
+use super::PATIENCE;
 use super::netns::Net;
 use super::transport::Identity;
-use super::PATIENCE;
 
 /// A stream of one shard led by node 0.
 pub const FIRST: &str = "first";

@@ -6,7 +6,7 @@ use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::wire::client::messages::{
     CacheDelete, CacheGet, CachePut, CounterAdd, CounterGet,
 };
-use felix_uring::wire::client::{encode_message, Answer, Blob, RetryClass};
+use felix_uring::wire::client::{Answer, Blob, RetryClass, encode_message};
 
 use super::brokers::Brokers;
 use super::client::{Client, Stream};

@@ -9,14 +9,14 @@ use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::tls::CLIENT_ALPN;
 use felix_uring::wire::client::messages::{Auth, StartAt, Subscribe};
 use felix_uring::wire::client::{
-    encode_message, AckGranularity, AckRequest, Answer, Blob, FrameReader, Payloads, PublishAck,
-    PublishBatch, PublishOutcome, ReadEvent, ReadLimits, Refusal, RetryClass, ToClient,
+    AckGranularity, AckRequest, Answer, Blob, FrameReader, Payloads, PublishAck, PublishBatch,
+    PublishOutcome, ReadEvent, ReadLimits, Refusal, RetryClass, ToClient, encode_message,
 };
 use serde_json::Value;
 
 use super::brokers::Brokers;
-use super::transport::{dial, Dial};
-use super::{within, PATIENCE};
+use super::transport::{Dial, dial};
+use super::{PATIENCE, within};
 
 /// The frame flags that this client announces support for in `auth`: the same as the `felix-client` crate.
 const FLAGS: u16 = 0x1FFF;

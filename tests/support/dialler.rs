@@ -7,14 +7,14 @@ use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::ids::{CorrelationId, Generation};
 use felix_uring::tls::INTERNAL_ALPN;
 use felix_uring::wire::internal::{
-    decode_body, encode, AckMode, Credential, ErrorCode, ForwardPublish, FrameReader, Hello,
-    Message, Payloads, ReadEvent, ShardRef, Text, HEADER_BYTES,
+    AckMode, Credential, ErrorCode, ForwardPublish, FrameReader, HEADER_BYTES, Hello, Message,
+    Payloads, ReadEvent, ShardRef, Text, decode_body, encode,
 };
 use felix_uring_protocol::wire::internal::{Extension, ExtensionKind};
 
 use super::brokers::Brokers;
-use super::transport::{dial, Dial, Identity};
-use super::{within, PATIENCE};
+use super::transport::{Dial, Identity, dial};
+use super::{PATIENCE, within};
 
 /// A connection to an internal port.
 pub struct PeerClient {

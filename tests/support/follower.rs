@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::brokers::Brokers;
 use super::transport::listen_as_peer;
-use super::{within, PATIENCE};
+use super::{PATIENCE, within};
 
 /// Kinds as they are numbered on the wire.
 pub const HELLO: u16 = 5;

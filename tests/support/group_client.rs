@@ -6,7 +6,7 @@ use felix_uring::wire::client::messages::{
     GroupExtend, GroupInfo, GroupNack, GroupPoll, GroupRecord, GroupRedrive, GroupSeek, Message,
     StartAt,
 };
-use felix_uring::wire::client::{encode_message, Answer, RetryClass};
+use felix_uring::wire::client::{Answer, RetryClass, encode_message};
 use felix_uring_protocol::wire::client::later::{self, GroupSkip};
 
 use super::brokers::Brokers;

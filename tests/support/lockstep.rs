@@ -9,17 +9,17 @@ use std::io::{Read, Seek};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use felix_uring::tls::{CLIENT_ALPN, INTERNAL_ALPN};
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use tokio::sync::Notify;
 
-use super::brokers::Brokers;
-use super::transport::{dial, listen_as_peer, listen_for_clients, Dial, Identity};
 use super::PATIENCE;
+use super::brokers::Brokers;
+use super::transport::{Dial, Identity, dial, listen_as_peer, listen_for_clients};
 
 /// How many consecutive polls must find the connections idle, since a datagram may be in flight during one.
 const IDLE_POLLS: u32 = 5;

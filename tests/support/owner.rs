@@ -8,15 +8,15 @@ use std::sync::{Arc, Mutex};
 
 use felix_uring::ids::{CorrelationId, Generation, Offset};
 use felix_uring::wire::internal::{
-    decode_body, encode, CacheOk, CacheOp, ErrorCode, ForwardPublish, FrameReader, Hello, Message,
-    NotLeader, ReadEvent, Refusal, Text,
+    CacheOk, CacheOp, ErrorCode, ForwardPublish, FrameReader, Hello, Message, NotLeader, ReadEvent,
+    Refusal, Text, decode_body, encode,
 };
 use tokio::sync::mpsc;
 
 use super::brokers::Brokers;
 use super::follower::unsupported;
-use super::transport::{listen_as_peer, Identity};
-use super::{within, PATIENCE};
+use super::transport::{Identity, listen_as_peer};
+use super::{PATIENCE, within};
 
 pub struct ScriptedOwner {
     requests: mpsc::UnboundedReceiver<Request>,

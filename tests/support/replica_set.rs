@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};
+use felix_uring::cluster::{NAMESPACE, ShardedSpec, TENANT};
 use felix_uring::wire::client::messages::StartAt;
 use serde_json::Value;
 use storage_uring::offline::{OfflineLog, Reader};

@@ -8,9 +8,9 @@ use std::time::Duration;
 use super::PATIENCE;
 use felix_uring::tls::crypto_provider;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::RootCertStore;
 
 /// A certificate and its key in PEM.
 #[derive(Debug, Clone)]

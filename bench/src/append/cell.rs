@@ -4,11 +4,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::{AppendArgs, AppendBench, RawFiles, FILES_MAX, FILE_BYTES, WARM_UP};
+use super::{AppendArgs, AppendBench, FILE_BYTES, FILES_MAX, RawFiles, WARM_UP};
 use crate::meter::Spread;
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
-use storage_uring::bench::{bench_append, AppendReport};
+use storage_uring::bench::{AppendReport, bench_append};
 
 /// When the segment files that a workload writes to are filled with zeros in preparation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

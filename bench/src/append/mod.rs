@@ -21,7 +21,7 @@ pub use starts::StartCell;
 
 use crate::cpu::usable_cpus;
 use crate::place::WorkDir;
-use crate::report::{write_json, Row};
+use crate::report::{Row, write_json};
 use crate::run_args::failed;
 use cell::{Bench, FileState};
 

@@ -3,11 +3,11 @@
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use storage_uring::bench::{
-    bench_read, bench_replay, bench_sharded_replay, ReadBench, ReadReport, ReplayReport,
+    ReadBench, ReadReport, ReplayReport, bench_read, bench_replay, bench_sharded_replay,
 };
 
-use super::cell::{Bench, FileState};
 use super::AppendBench;
+use super::cell::{Bench, FileState};
 use crate::meter::Spread;
 
 /// The measured append rates of one workload, with and without readers at the tail.
@@ -111,7 +111,9 @@ pub(super) fn print_replay(bench: &Bench, out: &mut dyn std::io::Write) -> Resul
         writeln!(
             out,
             "replay of 5,000 lone 100 B records, {state}: {:.1} MB stored, {:.1} MB read, {:.1} MB in polls of 10",
-            mb(|it| it.stored), mb(|it| it.subscriber), mb(|it| it.group)
+            mb(|it| it.stored),
+            mb(|it| it.subscriber),
+            mb(|it| it.group)
         )?;
     }
     let sharded = bench_sharded_replay(&bench.dir, 64, 5000)?;

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
-use storage_uring::bench::{bench_recovery, RecoveryBench, RecoveryRun};
+use storage_uring::bench::{RecoveryBench, RecoveryRun, bench_recovery};
 
 use super::cell::Bench;
 use crate::meter::Spread;

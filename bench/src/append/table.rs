@@ -3,7 +3,7 @@
 use super::cell::FileState;
 use super::{AppendCell, ReadCell, StartCell, TailCell};
 use crate::meter::Spread;
-use crate::report::{count, micros, Row};
+use crate::report::{Row, count, micros};
 
 fn rate(of: &Spread) -> String {
     format!(

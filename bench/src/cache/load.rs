@@ -4,15 +4,15 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, Result};
-use rand::distr::weighted::WeightedIndex;
+use anyhow::{Result, bail};
 use rand::RngExt;
+use rand::distr::weighted::WeightedIndex;
 use tokio::task::spawn_local;
 
+use super::RunOutcome;
 use super::args::CacheArgs;
 use super::check::value_of;
-use super::session::{connect, CachePlan, Reply, Session};
-use super::RunOutcome;
+use super::session::{CachePlan, Reply, Session, connect};
 use crate::interrupt;
 use crate::meter::Latency;
 

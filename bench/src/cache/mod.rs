@@ -12,8 +12,8 @@ mod watchers;
 
 pub use args::{CacheArgs, Mix};
 pub use check::CacheVerify;
-pub(crate) use puts::read_back as read_back_puts;
 pub use puts::PutsReport;
+pub(crate) use puts::read_back as read_back_puts;
 pub use report::CacheReport;
 
 use std::cell::RefCell;
@@ -22,26 +22,26 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, Result};
+use anyhow::{Result, bail};
 use felix_uring_cli::{CommandError, Exit};
 use felix_uring_protocol::wire::client::messages::OwnedKind;
 use felix_uring_server::cluster::{Cluster, ShardedSpec};
 
 use crate::client::{ReadPlan, Target};
-use crate::cpu::{plan_cpus, resident_bytes, thread_cpu_seconds, usable_cpus, CpuPlan};
-use crate::forward::{load_failed, metric, spec_of_own, stop_cleanly, OWN_STREAM};
+use crate::cpu::{CpuPlan, plan_cpus, resident_bytes, thread_cpu_seconds, usable_cpus};
+use crate::forward::{OWN_STREAM, load_failed, metric, spec_of_own, stop_cleanly};
 use crate::interrupt;
 use crate::meter::Latency;
 use crate::place::random_u64;
 use crate::quic::tokio_side::{block_on, block_on_cpu};
-use crate::remote::{connected, Remote, RemoteArgs};
-use crate::report::{describe_host, ended_early, BrokerFacts, Described};
+use crate::remote::{Remote, RemoteArgs, connected};
+use crate::report::{BrokerFacts, Described, describe_host, ended_early};
 use crate::run_args::failed;
-use crate::transport::{measure, ServerProcess, Shape, Side};
+use crate::transport::{ServerProcess, Shape, Side, measure};
 use load::{EarlyEnd, Measured};
-use passes::{effect_of, CompactionEffect};
+use passes::{CompactionEffect, effect_of};
 use report::{CacheMemory, CacheRecovery};
-use session::{connect, CachePlan};
+use session::{CachePlan, connect};
 
 /// How many times echoes and single gets alternate, so that a change in the host's speed affects both.
 const PROBE_ROUNDS: usize = 3;

@@ -7,21 +7,21 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{bail, ensure, Result};
+use anyhow::{Result, bail, ensure};
 use felix_uring_server::cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
 use super::args::CacheArgs;
-use super::session::{connect, CachePlan, Session};
+use super::session::{CachePlan, Session, connect};
 use super::start;
-use crate::client::{key_of_put, LoadSpec, Protocol, KEYS_OF_A_WRITER};
-use crate::cpu::{cpu_seconds, CpuPlan};
-use crate::forward::{drive, Destination, Edge};
+use crate::client::{KEYS_OF_A_WRITER, LoadSpec, Protocol, key_of_put};
+use crate::cpu::{CpuPlan, cpu_seconds};
+use crate::forward::{Destination, Edge, drive};
 use crate::meter::{Latency, LatencySummary, Spread};
 use crate::place::random_u64;
 use crate::quic::tokio_side::block_on;
 use crate::record::parse_record;
-use crate::report::{count, describe_host, micros, Host};
+use crate::report::{Host, count, describe_host, micros};
 
 const SCHEMA: &str = "felix-bench-cache-puts/1";
 

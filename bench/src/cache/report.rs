@@ -2,12 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::RunOutcome;
 use super::args::{CacheArgs, Mix};
 use super::check::CacheVerify;
 use super::passes::CompactionEffect;
-use super::RunOutcome;
 use crate::meter::LatencySummary;
-use crate::report::{count, micros, Host};
+use crate::report::{Host, count, micros};
 
 /// The name and version of the report's format.
 const SCHEMA: &str = "felix-bench-cache/1";

@@ -5,16 +5,16 @@
 
 use std::time::Duration;
 
-use anyhow::{bail, Context, Result};
+use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use felix_uring_client::{Connection, Stream};
 use felix_uring_protocol::wire::client::messages::{
     Answer, CacheDelete, CacheGet, CachePut, CacheWatch, CounterAdd, CounterGet, Message,
 };
-use felix_uring_protocol::wire::client::{encode_message, Blob, Features, ToClient};
+use felix_uring_protocol::wire::client::{Blob, Features, ToClient, encode_message};
 use felix_uring_server::cluster::Cluster;
 
-use crate::client::{refusal_text, ReadPlan};
+use crate::client::{ReadPlan, refusal_text};
 
 /// After this long without an answer, a request fails.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -6,18 +6,18 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, Context, Result};
+use anyhow::{Context, Result, bail};
 use felix_uring_protocol::wire::client::Answer;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
 use super::args::CacheArgs;
-use super::session::{connect, CachePlan, Reply, Session, WATCHES_OF_A_CONNECTION};
+use super::session::{CachePlan, Reply, Session, WATCHES_OF_A_CONNECTION, connect};
 use super::start;
-use crate::cpu::{cpu_seconds, resident_bytes, CpuPlan};
+use crate::cpu::{CpuPlan, cpu_seconds, resident_bytes};
 use crate::meter::{Latency, LatencySummary};
 use crate::quic::tokio_side::block_on_cpu;
-use crate::report::{describe_host, micros, Host};
+use crate::report::{Host, describe_host, micros};
 
 const WRITERS: u64 = 16;
 /// The pause between setting up the watches and the first put.

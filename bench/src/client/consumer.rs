@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use anyhow::{anyhow, bail, Context, Result};
+use anyhow::{Context, Result, anyhow, bail};
 use felix_uring_client::{Attempt, Client, Connection, Fault, Frames, Outage};
 use felix_uring_protocol::wire::client::messages::StartAt;
 use felix_uring_protocol::wire::client::{ErrorCode, ToClient};

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use super::load::{run_core, TICK};
+use super::load::{TICK, run_core};
 use super::spec::{LoadError, LoadReport, LoadSpec, Progress};
 use crate::schedule::Pace;
 

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use bytes::{Bytes, BytesMut};
 use felix_uring_protocol::wire::client::HEADER_BYTES;
 
-use super::protocol::{key_of_put, put_if, Protocol, KEYS_OF_A_WRITER};
+use super::protocol::{KEYS_OF_A_WRITER, Protocol, key_of_put, put_if};
 use super::spec::LoadSpec;
 use super::tap::Tap;
 use crate::record::RecordMaker;

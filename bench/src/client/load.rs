@@ -8,14 +8,14 @@
 //! appear in a log.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use felix_uring_client::any_local;
 use felix_uring_server::quic::{
-    bind_udp, client_config, ConnId, EndpointId, Pump, TransportSettings, UdpIo,
+    ConnId, EndpointId, Pump, TransportSettings, UdpIo, bind_udp, client_config,
 };
 use shard_executor::rt;
 

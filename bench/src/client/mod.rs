@@ -32,11 +32,11 @@ pub(crate) use gaps::Gaps;
 pub(crate) use keys::{KeyArgs, ShardDraw};
 pub use load::{load_pump, run_load, transport_settings, wait};
 pub use protocol::{
-    auth_message, key_of_put, FelixNames, Protocol, Response, ResponseDecoder, KEYS_OF_A_WRITER,
+    FelixNames, KEYS_OF_A_WRITER, Protocol, Response, ResponseDecoder, auth_message, key_of_put,
 };
 pub(crate) use protocol::{next_frame, refusal_text};
+pub use reader::{ReadPlan, StreamWidth, fetch_owners, fetch_width, read_shard};
 pub(crate) use reader::{fetch_layout, follow_shard, replay_shards};
-pub use reader::{fetch_owners, fetch_width, read_shard, ReadPlan, StreamWidth};
 pub use spec::{LoadError, LoadReport, LoadSpec, Progress, Tally, Target};
 pub(crate) use tap::{Interval, StreamShard, Tap};
 pub(crate) use token_file::TokenFile;

@@ -7,9 +7,9 @@ use felix_uring_protocol::wire::client::messages::{
     Answer, Auth, CacheCondition, CachePut, CachePutIf, StartAt, Subscribe,
 };
 use felix_uring_protocol::wire::client::{
-    encode_message, AckGranularity, AckRequest, Blob, Features, Flags, FrameReader, Payloads,
-    ProducerSequence, PublishBatch, PublishOutcome, ReadEvent, ReadLimits, Refusal, RetryClass,
-    ToClient,
+    AckGranularity, AckRequest, Blob, Features, Flags, FrameReader, Payloads, ProducerSequence,
+    PublishBatch, PublishOutcome, ReadEvent, ReadLimits, Refusal, RetryClass, ToClient,
+    encode_message,
 };
 
 use crate::record::parse_record;
@@ -270,7 +270,7 @@ impl ResponseDecoder {
                         }
                     }
                     Ok(ToClient::Events(_)) => {
-                        return Some(broken("events without a subscription"))
+                        return Some(broken("events without a subscription"));
                     }
                     Err(error) => return Some(broken(error)),
                 }

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use felix_uring_client::{encode, Attempt, Client, Connection, Dialler, Fault, Subscription};
+use felix_uring_client::{Attempt, Client, Connection, Dialler, Fault, Subscription, encode};
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::ids::{Namespace, ShardKind, StreamName, TenantId};
 use felix_uring_protocol::wire::client::messages::{
@@ -22,11 +22,11 @@ use felix_uring_protocol::wire::routing::Routing;
 use futures_util::future::try_join_all;
 
 use super::gaps::Gaps;
-use super::protocol::{auth_message, refusal_text, FelixNames};
+use super::protocol::{FelixNames, auth_message, refusal_text};
 use super::spec::{LoadError, Progress};
 use super::token_file::TokenFile;
 use crate::quic::tokio_side::block_on;
-use crate::remote::{resolve, written_host, Layout};
+use crate::remote::{Layout, resolve, written_host};
 
 /// The read fails if the broker is silent for this long.
 const PATIENCE: Duration = Duration::from_secs(15);

@@ -7,7 +7,7 @@ use felix_uring_server::quic::{ConnId, PumpEvent, StreamId};
 
 use super::connection::{Pending, Phase, PublishStream};
 use super::load::{Load, Retry};
-use super::protocol::{refusal_text, verdict, Protocol, Response, Verdict};
+use super::protocol::{Protocol, Response, Verdict, refusal_text, verdict};
 use super::spec::LoadError;
 use super::token_file::TokenFile;
 use crate::relay::net;

@@ -1,6 +1,6 @@
 //! What a load has had acknowledged so far, for the threads that watch a long run while it goes on.
 
-use std::sync::mpsc::{channel, Receiver, Sender};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::meter::Latency;

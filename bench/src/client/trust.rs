@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{bail, Context, Result};
+use anyhow::{Context, Result, bail};
 use felix_uring_server::tls::admin::system_client_config;
-use felix_uring_server::tls::{crypto_provider, CLIENT_ALPN};
-use rustls::pki_types::pem::PemObject;
+use felix_uring_server::tls::{CLIENT_ALPN, crypto_provider};
 use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 
 /// Builds a TLS client config that trusts the CAs in the PEM file `ca`, and orders ciphers as the brokers do.
 pub fn trust(ca: &Path) -> Result<Arc<rustls::ClientConfig>> {

@@ -7,19 +7,19 @@ use std::io::Write;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{anyhow, ensure, Context, Result};
-use clap::{value_parser, Args};
+use anyhow::{Context, Result, anyhow, ensure};
+use clap::{Args, value_parser};
 use felix_uring_cli::{CommandError, Exit};
 use serde::Serialize;
 
 use crate::cache::session::CachePlan;
-use crate::client::{fetch_owners, follow_shard, run_load, Gaps, LoadSpec, Progress, Tally};
-use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
-use crate::forward::{manage, read_back, Destination, ForwardArgs, Verify};
-use crate::lose::{wait_until, PATIENCE};
+use crate::client::{Gaps, LoadSpec, Progress, Tally, fetch_owners, follow_shard, run_load};
+use crate::cpu::{CpuPlan, plan_cpus, usable_cpus};
+use crate::forward::{Destination, ForwardArgs, Verify, manage, read_back};
+use crate::lose::{PATIENCE, wait_until};
 use crate::meter::Spread;
 use crate::place::random_u64;
-use crate::run_args::{failed, OutputArgs, ServeArgs};
+use crate::run_args::{OutputArgs, ServeArgs, failed};
 use crate::schedule::Pace;
 use crate::units::parse_rate;
 use crate::verify::{Ledger, VerifyCounts};
@@ -140,8 +140,17 @@ fn measure(
     for _ in 0..args.kills {
         let kill = run.kill_once()?;
         let others = Spread::of(kill.operation_pause_s.values().copied());
-        writeln!(out, "killed {}, leader of {} shards: publishers paused {:.2} s, subscriber {:.2} s, other operations {:.2} to {:.2} s; all open after {:.2} s",
-            kill.node, kill.shards_led, kill.publisher_pause_s, kill.subscriber_pause_s, others.min, others.max, kill.all_open_s)?;
+        writeln!(
+            out,
+            "killed {}, leader of {} shards: publishers paused {:.2} s, subscriber {:.2} s, other operations {:.2} to {:.2} s; all open after {:.2} s",
+            kill.node,
+            kill.shards_led,
+            kill.publisher_pause_s,
+            kill.subscriber_pause_s,
+            others.min,
+            others.max,
+            kill.all_open_s
+        )?;
         kills.push(kill);
     }
     let acknowledged = run.ledger.acked_records();

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use felix_uring_protocol::wire::client::messages::{Answer, CacheCondition};
 use felix_uring_protocol::wire::client::Features;
-use felix_uring_server::cluster::{Cluster, ShardedSpec, NAMESPACE, TENANT};
+use felix_uring_protocol::wire::client::messages::{Answer, CacheCondition};
+use felix_uring_server::cluster::{Cluster, NAMESPACE, ShardedSpec, TENANT};
 use serde::Serialize;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::cache::session::{connect_with, CachePlan, Session, IDLE_TIMEOUT};
+use crate::cache::session::{CachePlan, IDLE_TIMEOUT, Session, connect_with};
 use crate::client::{Gaps, Progress};
 use crate::forward::manage;
 use crate::lose::PATIENCE;

@@ -276,8 +276,7 @@ mod tests {
 
     #[test]
     fn metrics_are_summed_over_cores_and_told_apart_by_label() {
-        let text =
-            "# HELP a_total x\na_total{core=\"0\",why=\"x\"} 2\na_total{core=\"1\",why=\"x\"} 3\n\
+        let text = "# HELP a_total x\na_total{core=\"0\",why=\"x\"} 2\na_total{core=\"1\",why=\"x\"} 3\n\
                     a_total{core=\"0\",why=\"y\"} 5\na_total_more 7\nb 1.5\n";
         assert_eq!(metric(text, "a_total"), 10.0);
         assert_eq!(metric(text, "a_total{why=\"x\"}"), 5.0);

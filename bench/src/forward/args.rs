@@ -10,7 +10,7 @@ use felix_uring_protocol::limits::{MAX_CLIENT_FRAME_BYTES, MAX_PAYLOADS, MAX_REC
 use felix_uring_server::quic::SPIN_BUDGET;
 
 use crate::record::RECORD_HEADER_BYTES;
-use crate::remote::{resolve, RemoteArgs};
+use crate::remote::{RemoteArgs, resolve};
 use crate::run_args::{OutputArgs, ServeArgs};
 use crate::units::{parse_bytes, parse_duration, parse_rate};
 

@@ -2,8 +2,8 @@
 //! nearly 16 MiB saturate the same link from the ingress broker to the leader.
 
 use std::io::Write;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -14,13 +14,13 @@ use serde::{Deserialize, Serialize};
 use super::args::ForwardArgs;
 use super::cluster::Destination;
 use super::readback::read_back_shard;
-use super::stages::{stages, Histograms, Stages};
-use crate::client::{run_load, LoadReport, LoadSpec, Progress};
-use crate::cpu::{plan_cpus, usable_cpus, CpuPlan, CpuShare};
+use super::stages::{Histograms, Stages, stages};
+use crate::client::{LoadReport, LoadSpec, Progress, run_load};
+use crate::cpu::{CpuPlan, CpuShare, plan_cpus, usable_cpus};
 use crate::meter::{LatencySummary, Spread};
 use crate::place::random_u64;
 use crate::report::{checked, percentiles};
-use crate::run_args::{failed, OutputArgs, ServeArgs};
+use crate::run_args::{OutputArgs, ServeArgs, failed};
 use crate::units::parse_duration;
 use crate::verify::Ledger;
 

@@ -216,7 +216,9 @@ impl Bottleneck {
         let words = match self.limit {
             Limit::Core => return self.busiest(|core| core.busy),
             Limit::Disk => return format!("the disk of {}", self.busiest(CoreLoad::disk_load)),
-            Limit::Network if self.generator.congested > highest(&self.cores, |core| core.congested) => {
+            Limit::Network
+                if self.generator.congested > highest(&self.cores, |core| core.congested) =>
+            {
                 "the network between this host and the brokers; run the load nearer to them, or add a host"
             }
             Limit::Network => {
@@ -230,8 +232,12 @@ impl Bottleneck {
             }
             Limit::InFlight => "the batches in flight; raise --in-flight or --connections",
             Limit::None if self.rate_served.is_some() => "none reached: the rate was served",
-            Limit::None => "the shared CPUs, or the batches in flight; raise --in-flight to tell which",
-            Limit::Unknown if !self.cores.is_empty() && is_congested(self.generator, &self.cores) => {
+            Limit::None => {
+                "the shared CPUs, or the batches in flight; raise --in-flight to tell which"
+            }
+            Limit::Unknown
+                if !self.cores.is_empty() && is_congested(self.generator, &self.cores) =>
+            {
                 "probably the shared CPUs, which delay packets as a full network does; give each core a CPU of its own"
             }
             Limit::Unknown if self.generator.congested >= CONGESTED => {
@@ -422,9 +428,11 @@ mod tests {
             congested: 0.9,
         };
         let found = |cores| Bottleneck::new(&result(None), congested, cores);
-        assert!(found(cores(0.5, 8))
-            .verdict()
-            .starts_with("the network between this host"));
+        assert!(
+            found(cores(0.5, 8))
+                .verdict()
+                .starts_with("the network between this host")
+        );
         assert_eq!(found(cores(0.95, 8)).limit, Limit::Core);
         let without_admin = found(Vec::new());
         assert_eq!(without_admin.limit, Limit::Unknown);

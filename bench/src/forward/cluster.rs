@@ -6,22 +6,22 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{ensure, Context, Result};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use felix_uring_protocol::wire::client::messages::OwnedKind;
-use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
+use felix_uring_protocol::wire::routing::{Routing, shard_for_key};
 use felix_uring_server::cluster::{
-    BrokerNode, BrokerProgram, Cluster, ClusterSpec, EtcdSpec, ShardedSpec, NAMESPACE, TENANT,
+    BrokerNode, BrokerProgram, Cluster, ClusterSpec, EtcdSpec, NAMESPACE, ShardedSpec, TENANT,
 };
 
 use super::args::ForwardArgs;
 use super::placement::Placement;
 use super::sustained::Scene;
 use crate::client::{
-    fetch_width, trust, FelixNames, LoadError, LoadSpec, Protocol, ReadPlan, Target,
+    FelixNames, LoadError, LoadSpec, Protocol, ReadPlan, Target, fetch_width, trust,
 };
 use crate::cpu::{CpuPlan, CpuShare};
-use crate::remote::{direct_targets, Remote};
+use crate::remote::{Remote, direct_targets};
 use crate::schedule::Pace;
 
 /// The name of the stream or cache in a cluster that this tool starts.
@@ -81,7 +81,9 @@ fn has_repeats(cpus: &[usize]) -> bool {
 /// Lets the brokers run more cores than there are CPUs. Uses environment variables, so that the user's `serve` flags
 /// take precedence.
 fn oversubscribe(spec: &mut ClusterSpec, cores: usize) {
-    eprintln!("felix-bench: warning: {cores} cores of a broker share fewer CPUs; the run is a test, not a measurement");
+    eprintln!(
+        "felix-bench: warning: {cores} cores of a broker share fewer CPUs; the run is a test, not a measurement"
+    );
     spec.cpus.fill(Vec::new());
     spec.cores_per_node = cores;
     // Use small segments and one spare: by default, every core writes 384 MiB of zeros at start.
@@ -405,9 +407,11 @@ mod tests {
         };
         let (pinned, shared) = (spec(2), spec(64));
         assert!(pinned.env.is_empty() && pinned.cpus.iter().all(|cpus| cpus.len() == 2));
-        assert!(shared
-            .env
-            .contains(&("FELIX_OVERSUBSCRIBE".into(), "true".into())));
+        assert!(
+            shared
+                .env
+                .contains(&("FELIX_OVERSUBSCRIBE".into(), "true".into()))
+        );
         assert_eq!((shared.cores_per_node, shared.cpus), (64, vec![vec![]; 2]));
     }
 

@@ -1,12 +1,12 @@
 //! Runs one load, prints its progress, and calls back at the start and end of the measured time.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::client::{run_load_on, LoadError, LoadReport, LoadSpec, Progress};
+use crate::client::{LoadError, LoadReport, LoadSpec, Progress, run_load_on};
 use crate::report::count;
 
 /// How often the load's progress is polled. Kept long, because each wake-up takes CPU from the measurement.

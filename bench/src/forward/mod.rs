@@ -21,13 +21,13 @@ mod tail;
 mod turns;
 
 pub use accounts::metric;
-pub use args::{broker_spin_us, Ack, Durability, ForwardArgs, Verify, BROKER_SPIN_US};
-pub use beside::{run_beside, BesideArgs, BesideReport};
+pub use args::{Ack, BROKER_SPIN_US, Durability, ForwardArgs, Verify, broker_spin_us};
+pub use beside::{BesideArgs, BesideReport, run_beside};
 pub(crate) use bottleneck::Bottleneck;
-pub use cluster::{keys_for, spec_of_own, Destination};
-pub(crate) use cluster::{manage, stop_cleanly, OWN_STREAM};
-pub use drive::{drive, Edge};
-pub use path::{one_outstanding, PathProbe, PathSample};
+pub use cluster::{Destination, keys_for, spec_of_own};
+pub(crate) use cluster::{OWN_STREAM, manage, stop_cleanly};
+pub use drive::{Edge, drive};
+pub use path::{PathProbe, PathSample, one_outstanding};
 pub(crate) use placement::{Launch, Placement};
 pub(crate) use readback::read_back;
 pub use readback::read_back_shard;
@@ -41,15 +41,15 @@ use std::time::Duration;
 use felix_uring_cli::{CommandError, Exit};
 
 use crate::client::LoadError;
-use crate::cpu::{usable_cpus, CpuPlan};
+use crate::cpu::{CpuPlan, usable_cpus};
 use crate::interrupt;
 use crate::limits;
 use crate::place::WorkDir;
 use crate::remote::connected;
 use crate::report::{
-    self, describe_host, BrokerFacts, Described, ReplicaCounts, RunReport, Workload, SCHEMA,
+    self, BrokerFacts, Described, ReplicaCounts, RunReport, SCHEMA, Workload, describe_host,
 };
-use crate::run_args::{failed, SEGMENT_BYTES};
+use crate::run_args::{SEGMENT_BYTES, failed};
 pub(crate) use replay::Replay;
 use rounds::Rounds;
 pub(crate) use running::Running;

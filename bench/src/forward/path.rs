@@ -13,7 +13,7 @@ use crate::cpu::CpuPlan;
 use crate::disk::measure_disk;
 use crate::meter::Spread;
 use crate::report::OneOutstanding;
-use crate::transport::{measure, ServerProcess, Shape, Side};
+use crate::transport::{ServerProcess, Shape, Side, measure};
 
 /// How long the echoes, and then the writes, are measured in each round.
 const PROBE_DURATION: Duration = Duration::from_millis(500);

@@ -9,7 +9,7 @@ use felix_uring_server::config::AdminArgs;
 use super::args::ForwardArgs;
 use super::sustained::Scene;
 use crate::client::{KeyArgs, Seat};
-use crate::cpu::{plan_cpus, CpuPlan};
+use crate::cpu::{CpuPlan, plan_cpus};
 
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Launch {

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use serde::Serialize;
 
-use crate::client::{replay_shards, LoadError, ReadPlan};
+use crate::client::{LoadError, ReadPlan, replay_shards};
 use crate::meter::Spread;
 
 /// By default, the most shards that are replayed at once, each by one subscriber.

@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, Result};
+use anyhow::{Result, bail};
 use storage_uring::name::LogName;
 use storage_uring::offline::Reader;
 
 use super::cluster::Destination;
-use super::readback::{log_name, open_reader, READ_BYTES};
+use super::readback::{READ_BYTES, log_name, open_reader};
 use crate::client::StreamShard;
 use crate::report::ReplicaCounts;
 

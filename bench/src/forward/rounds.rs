@@ -12,20 +12,20 @@ use super::accounts::{Account, Accounts, Usage};
 use super::args::{Ack, ForwardArgs};
 use super::bottleneck::{Bottleneck, GeneratorLoad};
 use super::cluster::Destination;
-use super::drive::{drive_on, Edge};
-use super::path::{one_outstanding, PathProbe, PathSample};
+use super::drive::{Edge, drive_on};
+use super::path::{PathProbe, PathSample, one_outstanding};
 use super::placement::Placement;
 use super::replay::{self, Replay};
 use super::result::{latency, run_result};
 use super::sustained::Monitor;
 use crate::client::{
-    trust, ConnectionTokens, LoadError, LoadReport, LoadSpec, Progress, Protocol, Tap, Target,
-    TokenFile,
+    ConnectionTokens, LoadError, LoadReport, LoadSpec, Progress, Protocol, Tap, Target, TokenFile,
+    trust,
 };
 use crate::interrupt;
-use crate::merge::{Mergeable, RoundDetail, ROUND_GAP};
-use crate::meter::{fit_series, Latency, Spread};
-use crate::place::{random_u64, WorkDir};
+use crate::merge::{Mergeable, ROUND_GAP, RoundDetail};
+use crate::meter::{Latency, Spread, fit_series};
+use crate::place::{WorkDir, random_u64};
 use crate::relay::{RelayPair, RelayPlan};
 use crate::report::{Limits, Round, RunReport, RunResult};
 use crate::schedule::Pace;

@@ -11,14 +11,14 @@ use felix_uring_cli::CommandError;
 use felix_uring_protocol::wire::client::messages::OwnedKind;
 
 use super::rounds::Rounds;
-use super::{complete, load_failed, Destination, ForwardArgs, Launch, Placement, Verify};
+use super::{Destination, ForwardArgs, Launch, Placement, Verify, complete, load_failed};
 use crate::client::{
     ConnectionTokens, Consumer, ShardRead, Source, StreamShard, Subscription, Tap, TokenFile,
 };
 use crate::cpu::usable_cpus;
 use crate::interrupt;
-use crate::remote::{connected, Remote};
-use crate::report::{ended_early, Described, RunReport};
+use crate::remote::{Remote, connected};
+use crate::report::{Described, RunReport, ended_early};
 use crate::run_args::failed;
 use crate::verify::{Ledger, LiveCheck, Unverified, VerifyCounts};
 
@@ -53,7 +53,9 @@ impl Running {
         if !args.direct && !launch.mixed {
             destination.targets = remote.forwarding_targets(args.connections.into());
             if matches!(remote.layout.mode(&destination.targets), "mixed" | "direct") {
-                eprintln!("felix-bench: warning: forwarding every publish takes at least two brokers in --addr and two --connections");
+                eprintln!(
+                    "felix-bench: warning: forwarding every publish takes at least two brokers in --addr and two --connections"
+                );
             }
         }
         destination.targets = connected(&destination.targets, args.connections.into()).to_vec();
@@ -138,7 +140,9 @@ impl Running {
             Consumer::start_verifier(source, subscriptions.collect()).map_err(failed)?;
         verifier.await_subscribed();
         if let Err(error) = verifier.check_alive() {
-            eprintln!("felix-bench: warning: {error:#}; give a token that may subscribe, or --verify none");
+            eprintln!(
+                "felix-bench: warning: {error:#}; give a token that may subscribe, or --verify none"
+            );
         }
         Ok(verifier)
     }

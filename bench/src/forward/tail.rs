@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::args::ForwardArgs;
 use super::stages::{Buckets, INGRESS, SETTLE};
-use crate::disk::{create_written_file, AlignedBuffer};
+use crate::disk::{AlignedBuffer, create_written_file};
 use crate::meter::Latency;
 use crate::report::micros;
 

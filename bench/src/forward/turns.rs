@@ -8,11 +8,11 @@ use std::time::Instant;
 use felix_uring_cli::{CommandError, Exit};
 use serde::Serialize;
 
-use super::{files, measure, ForwardArgs, Launch, Placement};
+use super::{ForwardArgs, Launch, Placement, files, measure};
 use crate::client::Seat;
 use crate::cpu::usable_cpus;
 use crate::meter::Spread;
-use crate::report::{count, write_json, Described, RunReport, SCHEMA};
+use crate::report::{Described, RunReport, SCHEMA, count, write_json};
 use crate::run_args::failed;
 
 /// Two runs that took turns.

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 
-use anyhow::{anyhow, Result};
+use anyhow::{Result, anyhow};
 use bytes::Bytes;
-use felix_uring_client::{encode, request, Attempt, Client, Connection, Fault, Outage};
+use felix_uring_client::{Attempt, Client, Connection, Fault, Outage, encode, request};
 use felix_uring_protocol::wire::client::messages::{
     CacheOk, GroupAck, GroupDelete, GroupDeleted, GroupDescribe, GroupInfo, GroupPoll,
     GroupPosition, GroupRecords, GroupSeek, StartAt,

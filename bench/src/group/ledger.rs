@@ -1,6 +1,6 @@
 //! What has become of the records that one phase publishes to one shard.
 
-use crate::record::{parse_record, RecordFault, RECORD_HEADER_BYTES};
+use crate::record::{RECORD_HEADER_BYTES, RecordFault, parse_record};
 use crate::verify::RangeSet;
 
 pub(super) struct Ledger {

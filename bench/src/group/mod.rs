@@ -8,24 +8,24 @@ mod workers;
 
 pub(crate) use args::{GroupArgs, Phase, Workload};
 pub(crate) use report::{GroupReport, PhaseResult};
-pub(crate) use workers::{run_phase, Claimed, Queue};
+pub(crate) use workers::{Claimed, Queue, run_phase};
 
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use anyhow::{ensure, Result};
+use anyhow::{Result, ensure};
 use felix_uring_cli::{CommandError, Exit};
 use felix_uring_protocol::wire::client::messages::OwnedKind;
 use felix_uring_server::cluster::{BrokerProgram, Cluster, ShardedSpec};
 
-use crate::client::{fetch_width, ReadPlan};
-use crate::cpu::{cpu_seconds, plan_cpus, usable_cpus, CpuPlan};
-use crate::forward::{load_failed, spec_of_own, stop_cleanly, OWN_STREAM};
+use crate::client::{ReadPlan, fetch_width};
+use crate::cpu::{CpuPlan, cpu_seconds, plan_cpus, usable_cpus};
+use crate::forward::{OWN_STREAM, load_failed, spec_of_own, stop_cleanly};
 use crate::interrupt;
 use crate::quic::tokio_side::block_on_cpu;
 use crate::remote::{Remote, RemoteArgs};
-use crate::report::{describe_host, BrokerFacts, Described};
+use crate::report::{BrokerFacts, Described, describe_host};
 use crate::run_args::failed;
 use broker::BrokerQueue;
 

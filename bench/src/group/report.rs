@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::args::{Phase, Workload};
 use crate::meter::LatencySummary;
-use crate::report::{count, micros, percentiles, Host};
+use crate::report::{Host, count, micros, percentiles};
 
 const SCHEMA: &str = "felix-bench-group/1";
 

@@ -4,12 +4,12 @@ use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use anyhow::{ensure, Result};
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use futures_util::future::{try_join, try_join_all};
 use tokio::sync::Notify;
 
-use super::args::{Phase, Workload, PUBLISH_BYTES};
+use super::args::{PUBLISH_BYTES, Phase, Workload};
 use super::ledger::Ledger;
 use super::report::PhaseResult;
 use crate::cpu::thread_cpu_seconds;

@@ -12,12 +12,12 @@ use clap::Args;
 use felix_uring_cli::CommandError;
 use serde::{Deserialize, Serialize};
 
-use crate::cpu::{plan_cpus, CpuPlan};
-use crate::disk::{measure_disk, DiskRate};
+use crate::cpu::{CpuPlan, plan_cpus};
+use crate::disk::{DiskRate, measure_disk};
 use crate::place::WorkDir;
 use crate::report::{micros, write_json};
 use crate::run_args::failed;
-use crate::transport::{measure, ServerProcess, Shape, Side};
+use crate::transport::{ServerProcess, Shape, Side, measure};
 use crate::units::{parse_bytes, parse_duration};
 
 /// Durable writes in flight at once, as in a broker.

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::ops::Range;
 
-use anyhow::{bail, ensure, Context, Result};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::try_join_all;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 
 use super::protocol::Peer;
 use super::server::Server;
-use crate::group::{run_phase, Claimed, Phase, PhaseResult, Queue, Workload};
+use crate::group::{Claimed, Phase, PhaseResult, Queue, Workload, run_phase};
 use crate::record::RecordMaker;
 
 pub(super) async fn run(server: &Server, workload: &Workload, phase: Phase) -> Result<PhaseResult> {

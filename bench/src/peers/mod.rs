@@ -18,12 +18,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::chart;
 use crate::client::KeyArgs;
-use crate::cpu::{usable_cpus, CpuPlan};
-use crate::forward::{measure, ForwardArgs, Launch, Placement};
-use crate::group::{on_own_cluster, GroupArgs, Phase, Workload};
+use crate::cpu::{CpuPlan, usable_cpus};
+use crate::forward::{ForwardArgs, Launch, Placement, measure};
+use crate::group::{GroupArgs, Phase, Workload, on_own_cluster};
 use crate::quic::tokio_side::block_on_cpu;
 use crate::report::{count, describe_host};
-use crate::run_args::{failed, OutputArgs, ServeArgs};
+use crate::run_args::{OutputArgs, ServeArgs, failed};
 use crate::units::parse_duration;
 use protocol::Peer;
 pub(crate) use report::{PeersReport, SCHEMA};

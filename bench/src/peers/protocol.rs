@@ -1,6 +1,6 @@
 //! As much of the Redis and NATS protocols as it takes to append to a stream and to ask for its length.
 
-use anyhow::{bail, ensure, Context, Result};
+use anyhow::{Context, Result, bail, ensure};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Peer {

@@ -9,7 +9,7 @@ use super::System;
 use crate::chart;
 use crate::group::PhaseResult;
 use crate::meter::{LatencySummary, Spread};
-use crate::report::{count, micros, Host, RunReport};
+use crate::report::{Host, RunReport, count, micros};
 
 pub(crate) const SCHEMA: &str = "felix-bench-peers/1";
 
@@ -134,8 +134,7 @@ impl PeersReport {
     }
 
     pub(crate) fn draw(&self) -> anyhow::Result<String> {
-        let title =
-            "Records a second on one replica, each synced before its answer (median and range of the rounds)";
+        let title = "Records a second on one replica, each synced before its answer (median and range of the rounds)";
         let count = self.shapes.len();
         let (rows, columns) = (count.div_ceil(2).max(1), count.clamp(1, 2));
         chart::figure(title, rows, columns, 160, |panels| {

@@ -6,13 +6,13 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, ensure, Context, Result};
-use felix_uring_server::cluster::{free_ports, ChildProcess, ChildSpec};
+use anyhow::{Context, Result, bail, ensure};
+use felix_uring_server::cluster::{ChildProcess, ChildSpec, free_ports};
 
+use super::System;
 use super::load::stored;
 use super::protocol::Peer;
-use super::tls::{issue_certificate, CA_FILE, CERT_FILE, KEY_FILE};
-use super::System;
+use super::tls::{CA_FILE, CERT_FILE, KEY_FILE, issue_certificate};
 use crate::cpu::process_cpu_seconds_of;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);

@@ -6,14 +6,14 @@
 
 use std::collections::VecDeque;
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use felix_uring_server::quic::probe::{
-    client_tls, Latencies, ProbeIdentity, ProbeReport, Span, BULK_PART_BYTES,
+    BULK_PART_BYTES, Latencies, ProbeIdentity, ProbeReport, Span, client_tls,
 };
 use felix_uring_server::quic::{ConnStats, TransportSettings};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};

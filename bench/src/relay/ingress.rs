@@ -5,12 +5,12 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, Result};
+use anyhow::{Result, bail};
 use clap::Args;
 use felix_uring_server::quic::{ConnId, Pump, PumpEvent};
 use shard_executor::rt;
 
-use super::net::{self, End, ListenerArgs, INGRESS_ID};
+use super::net::{self, End, INGRESS_ID, ListenerArgs};
 use crate::client::wait;
 
 /// Reading from a stream pauses while this many of its bytes wait to be sent.

@@ -9,10 +9,10 @@ use std::io;
 use std::path::Path;
 use std::task::{Context, Poll};
 
-use shard_executor::rt::{spawn_local, EventFd, Task};
 use shard_executor::Signal;
+use shard_executor::rt::{EventFd, Task, spawn_local};
 
-use crate::disk::{create_written_file, AlignedBuffer, WriteRing, ALIGN_BYTES};
+use crate::disk::{ALIGN_BYTES, AlignedBuffer, WriteRing, create_written_file};
 
 struct Group<A> {
     buffer: AlignedBuffer,

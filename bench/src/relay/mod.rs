@@ -12,11 +12,11 @@ pub(crate) mod net;
 mod owner;
 mod pair;
 
-pub use ingress::{run_ingress, IngressArgs};
-pub use net::{now_s, ListenerArgs};
-pub use owner::{run_owner, OwnerArgs};
-pub(crate) use pair::{start_server, Starter};
+pub use ingress::{IngressArgs, run_ingress};
+pub use net::{ListenerArgs, now_s};
+pub use owner::{OwnerArgs, run_owner};
 pub use pair::{RelayPair, RelayPlan};
+pub(crate) use pair::{Starter, start_server};
 
 #[deprecated(since = "0.2.0", note = "renamed to `ListenerArgs`")]
 pub type Facing = ListenerArgs;

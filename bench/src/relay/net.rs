@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use anyhow::{anyhow, bail, ensure, Context as _, Result};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use felix_uring_protocol::ids::NodeId;
 use felix_uring_server::quic::{
-    bind_reuseport, client_config, ConnId, EndpointId, EndpointSpec, Pump, PumpConfig, PumpEvent,
-    ReadEnd, ServerSetup, ServerTls, SharedKeys, TransportSettings, UdpIo,
+    ConnId, EndpointId, EndpointSpec, Pump, PumpConfig, PumpEvent, ReadEnd, ServerSetup, ServerTls,
+    SharedKeys, TransportSettings, UdpIo, bind_reuseport, client_config,
 };
 use felix_uring_server::tls::{ClientCertSource, ClientTls, PeerTls, PeerTlsPaths};
 use shard_executor::rt;

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, Context, Result};
+use anyhow::{Context, Result, bail};
 use bytes::{Bytes, BytesMut};
 use clap::Args;
 use felix_uring_server::quic::{
@@ -20,7 +20,7 @@ use shard_executor::rt;
 
 use super::frames::{self, HEADER_BYTES, MAX_BODY_BYTES};
 use super::journal::Journal;
-use super::net::{self, End, TlsFiles, OWNER_ID};
+use super::net::{self, End, OWNER_ID, TlsFiles};
 use crate::client::{Response, ResponseDecoder};
 use crate::cpu::on_executor;
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, Context, Result};
+use anyhow::{Context, Result, bail};
 use felix_uring_protocol::ids::NodeId;
 use felix_uring_server::cluster::{Authority, ChildProcess, ChildSpec};
 

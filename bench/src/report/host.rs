@@ -8,7 +8,7 @@ use std::path::Path;
 use procfs::{CpuInfo, Current, Meminfo};
 
 use super::model::Host;
-use crate::cpu::{usable_cpus, CpuPlan};
+use crate::cpu::{CpuPlan, usable_cpus};
 
 /// Describes this host. A field that cannot be determined stays empty.
 pub fn describe_host(data_dir: &Path, plan: &CpuPlan) -> Host {

@@ -7,11 +7,11 @@ mod record;
 mod row;
 mod text;
 
-pub(crate) use described::{ended_early, BrokerFacts, Described};
+pub(crate) use described::{BrokerFacts, Described, ended_early};
 pub use host::{commit, describe_host, utc_now};
 pub use model::{
     BrokerAccount, Host, Limits, OneOutstanding, ReplicaCounts, Round, RunReport, RunResult,
-    Workload, SCHEMA,
+    SCHEMA, Workload,
 };
 pub(crate) use record::read_json;
 pub use record::{record_dir, write_json};

@@ -2,8 +2,8 @@
 
 use std::fmt::{Display, Write};
 
-use super::model::RunReport;
 use super::Row;
+use super::model::RunReport;
 use crate::meter::{LatencySummary, Spread};
 
 /// With more shards than this, the text gives only the lowest and highest per-shard record count.

@@ -136,10 +136,12 @@ mod tests {
     #[test]
     fn contradictions_are_refused() {
         assert!(parse("").unwrap().check().is_ok());
-        assert!(parse("--idle-connections 10 --subscriptions 100")
-            .unwrap()
-            .check()
-            .is_ok());
+        assert!(
+            parse("--idle-connections 10 --subscriptions 100")
+                .unwrap()
+                .check()
+                .is_ok()
+        );
         for line in [
             "--subscribers 0",
             "--payload-bytes 3",

@@ -2,7 +2,7 @@
 //!
 //! The decoder does no I/O, so the load generator can receive both formats with the same code.
 
-use anyhow::{bail, Result};
+use anyhow::{Result, bail};
 use bytes::{Buf, Bytes, BytesMut};
 use felix_uring_protocol::wire::client::messages::Answer;
 use felix_uring_protocol::wire::client::{FrameReader, Payloads, ReadLimits, ToClient};
@@ -82,7 +82,7 @@ mod tests {
     use crate::record::RecordMaker;
     use bytes::BufMut;
     use felix_uring_protocol::wire::client::messages::EventStreamHello;
-    use felix_uring_protocol::wire::client::{encode_message, EventBatch};
+    use felix_uring_protocol::wire::client::{EventBatch, encode_message};
 
     fn decoded(mut listener: EventDecoder, bytes: &[u8]) -> Vec<(Option<u64>, usize)> {
         let mut decoded = Vec::new();

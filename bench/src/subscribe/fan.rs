@@ -10,10 +10,10 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, Context, Result};
+use anyhow::{Context, Result, bail};
 use bytes::{Bytes, BytesMut};
 use felix_uring_protocol::wire::client::messages::StartAt;
-use felix_uring_protocol::wire::client::{encode_message, Features, FrameReader, ReadLimits};
+use felix_uring_protocol::wire::client::{Features, FrameReader, ReadLimits, encode_message};
 use felix_uring_server::quic::{ConnId, EndpointId, Pump, PumpEvent};
 use quinn_proto::ClientConfig;
 use shard_executor::rt;
@@ -23,7 +23,7 @@ use super::decode::EventDecoder;
 use super::probe::{PUBLISHER, SUBSCRIBER};
 use super::spec::{FanReport, FanSpec};
 use crate::client::{
-    auth_message, load_pump, wait, FelixNames, LoadError, Protocol, ResponseDecoder,
+    FelixNames, LoadError, Protocol, ResponseDecoder, auth_message, load_pump, wait,
 };
 use crate::cpu::{cpu_seconds, on_executor, resident_bytes, thread_cpu_seconds};
 use crate::interrupt;

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use super::args::SubscribeArgs;
 use super::check::FanoutVerify;
 use super::spec::FanSpec;
-use super::{round, Broker};
+use super::{Broker, round};
 use crate::cpu::CpuPlan;
-use crate::report::{describe_host, Host};
+use crate::report::{Host, describe_host};
 
 /// The name and version of the report's format.
 const SCHEMA: &str = "felix-bench-idle/1";

@@ -2,14 +2,14 @@
 
 use std::time::Instant;
 
-use anyhow::{bail, ensure, Result};
+use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
-use felix_uring_protocol::wire::client::messages::Answer;
 use felix_uring_protocol::wire::client::ToClient;
+use felix_uring_protocol::wire::client::messages::Answer;
 
 use super::decode::Delivery;
 use super::fan::{Fan, Stage};
-use crate::client::{next_frame, Response};
+use crate::client::{Response, next_frame};
 use crate::relay::net::{self, End};
 
 impl Fan {

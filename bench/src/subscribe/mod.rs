@@ -26,14 +26,14 @@ use felix_uring_cli::{CommandError, Exit};
 use felix_uring_protocol::wire::client::messages::OwnedKind;
 use felix_uring_server::cluster::{Cluster, ShardedSpec};
 
-use crate::client::{trust, Protocol, ReadPlan};
-use crate::cpu::{plan_cpus, usable_cpus, CpuPlan};
+use crate::client::{Protocol, ReadPlan, trust};
+use crate::cpu::{CpuPlan, plan_cpus, usable_cpus};
 use crate::forward::{
-    broker_spin_us, load_failed, spec_of_own, stop_cleanly, PathProbe, PathSample, OWN_STREAM,
+    OWN_STREAM, PathProbe, PathSample, broker_spin_us, load_failed, spec_of_own, stop_cleanly,
 };
 use crate::interrupt;
 use crate::remote::{Remote, RemoteArgs};
-use crate::report::{describe_host, ended_early, BrokerFacts, Described};
+use crate::report::{BrokerFacts, Described, describe_host, ended_early};
 use crate::run_args::failed;
 use fan::round;
 use spec::{FanReport, FanSpec};

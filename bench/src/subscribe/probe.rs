@@ -9,17 +9,17 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, Result};
+use anyhow::{Result, bail};
 use bytes::{Buf, Bytes, BytesMut};
 use felix_uring_server::cluster::{Authority, ChildProcess};
 use felix_uring_server::quic::{Pump, PumpEvent};
 use shard_executor::rt;
 
 use crate::client::wait;
+use crate::relay::Starter;
 use crate::relay::frames::{self, HEADER_BYTES, MAX_BODY_BYTES};
 use crate::relay::net::End;
 use crate::relay::net::{self, ListenerArgs};
-use crate::relay::Starter;
 
 /// First byte of a publisher's stream.
 pub(super) const PUBLISHER: u8 = b'P';

@@ -3,13 +3,13 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::FanRounds;
 use super::args::SubscribeArgs;
 use super::check::FanoutVerify;
 use super::spec::FanReport;
-use super::FanRounds;
 use crate::forward::one_outstanding;
 use crate::meter::{Latency, LatencySummary, Spread};
-use crate::report::{count, micros, Host, OneOutstanding};
+use crate::report::{Host, OneOutstanding, count, micros};
 
 /// The name and version of the report's format.
 const SCHEMA: &str = "felix-bench-subscribe/1";

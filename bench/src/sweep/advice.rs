@@ -1,6 +1,6 @@
 //! What a sweep on the tool's own clusters recommends, and why it sometimes recommends nothing.
 
-use super::point::{Config, Point, NEARLY};
+use super::point::{Config, NEARLY, Point};
 
 const DEFAULT_DEPTH: u32 = 128;
 

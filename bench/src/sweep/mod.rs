@@ -11,20 +11,20 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{value_parser, Args};
+use clap::{Args, value_parser};
 use felix_uring_cli::{CommandError, Exit};
 
 use crate::chart;
 use crate::cpu::usable_cpus;
-use crate::forward::{measure, Ack, ForwardArgs, Launch, Placement};
+use crate::forward::{Ack, ForwardArgs, Launch, Placement, measure};
 use crate::remote::RemoteArgs;
-use crate::report::{count, describe_host, several, Workload};
-use crate::run_args::{failed, OutputArgs, ServeArgs};
+use crate::report::{Workload, count, describe_host, several};
+use crate::run_args::{OutputArgs, ServeArgs, failed};
 use crate::units::{parse_bytes, parse_duration, parse_rate};
 use point::{Config, Point};
 use report::Curve;
-pub(crate) use report::{SweepReport, SCHEMA};
-pub(crate) use running::{RateReport, RATE_SCHEMA};
+pub(crate) use report::{SCHEMA, SweepReport};
+pub(crate) use running::{RATE_SCHEMA, RateReport};
 
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "Examples:\n  \
@@ -225,7 +225,9 @@ impl Sweep {
             "a sweep tries no more".into()
         } else {
             let next = 2 * most;
-            format!("{next} cores a broker would leave the load too little of the {cpus} CPUs; --cores tries others")
+            format!(
+                "{next} cores a broker would leave the load too little of the {cpus} CPUs; --cores tries others"
+            )
         };
         let load = args.load(most)?;
         load.check()?;

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::forward::Bottleneck;
 use crate::meter::Spread;
-use crate::report::{count, micros, Described, Round, RunReport};
+use crate::report::{Described, Round, RunReport, count, micros};
 
 /// A throughput counts as reaching a target at this fraction of it. The target is the offered rate, or the highest
 /// throughput of all configurations.
@@ -141,11 +141,7 @@ impl Point {
 
     pub(super) fn row(&self, note: &str) -> String {
         let known = |value: f64, text: fn(f64) -> String| {
-            if value > 0.0 {
-                text(value)
-            } else {
-                "-".into()
-            }
+            if value > 0.0 { text(value) } else { "-".into() }
         };
         let mut row = format!(
             "{:>5} {:>6} {:>11} {:>11} {:>10} {:>10} {:>14}  {note}",

@@ -3,9 +3,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::point::{Config, Point, HEADINGS};
+use super::point::{Config, HEADINGS, Point};
 use crate::chart::{self, Line, Lines};
-use crate::report::{count, micros, Host};
+use crate::report::{Host, count, micros};
 
 pub(crate) const SCHEMA: &str = "felix-bench-sweep/1";
 /// The highest p99 allowed at the knee, as a multiple of the lowest p99 of its curve.

@@ -5,12 +5,12 @@ use std::io::Write;
 use felix_uring_cli::{CommandError, Exit};
 use serde::{Deserialize, Serialize};
 
-use super::point::{Config, Point, HEADINGS};
-use super::{shape, window, SweepArgs};
+use super::point::{Config, HEADINGS, Point};
+use super::{SweepArgs, shape, window};
 use crate::chart::{self, Line, Lines};
 use crate::forward::{ForwardArgs, Launch, Running, Verify};
 use crate::interrupt;
-use crate::report::{count, micros, Described, Host, RunReport};
+use crate::report::{Described, Host, RunReport, count, micros};
 use crate::verify::VerifyCounts;
 
 pub(crate) const RATE_SCHEMA: &str = "felix-bench-sweep-rate/1";
@@ -370,8 +370,9 @@ mod tests {
         assert!(open.answer.starts_with("holds at least 1,000"));
         let none = search(10.0, &[1_000.0], Some(50.0));
         assert_eq!((none.held_per_s, none.points.len()), (None, 3));
-        assert!(none
-            .render()
-            .contains("no rate is held within a p99 of 10 us: at 62 the p99 is"));
+        assert!(
+            none.render()
+                .contains("no rate is held within a p99 of 10 us: at 62 the p99 is")
+        );
     }
 }

@@ -3,7 +3,7 @@
 use felix_uring_cli::CommandError;
 
 use crate::forward::Bottleneck;
-use crate::report::{count, Described, RunReport};
+use crate::report::{Described, RunReport, count};
 
 /// A wider window is kept only if it raises the rate by this factor, since it also raises the latency.
 const LEAST_GAIN: f64 = 1.15;

@@ -1,11 +1,11 @@
 //! The request types with which the `tenants` command's *noisy* tenant overloads the brokers.
 
-use base64::prelude::{Engine, BASE64_STANDARD};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use felix_uring_protocol::wire::client::{AckGranularity, AckRequest, PublishBatch};
 use felix_uring_protocol::wire::internal::Payloads;
 use felix_uring_server::cluster::{NAMESPACE, TENANT};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 /// The stream and the cache named `STORED` are filled before the run; those named `FLOODED` are written during it.
 pub(super) const STORED: &str = "stored";

@@ -7,26 +7,26 @@ mod scene;
 
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::sync::atomic::Ordering;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use anyhow::{anyhow, Result};
+use anyhow::{Result, anyhow};
 use clap::builder::PossibleValuesParser;
-use clap::{value_parser, Args};
+use clap::{Args, value_parser};
 use felix_uring_cli::{CommandError, Exit};
 use serde::Serialize;
 
 use crate::cache::session::CachePlan;
-use crate::client::{run_load, LoadSpec, Tally};
-use crate::cpu::{plan_cpus, usable_cpus, CpuPlan, CpuShare};
+use crate::client::{LoadSpec, Tally, run_load};
+use crate::cpu::{CpuPlan, CpuShare, plan_cpus, usable_cpus};
 use crate::forward::Destination;
 use crate::meter::Spread;
 use crate::place::random_u64;
-use crate::run_args::{failed, OutputArgs, ServeArgs};
+use crate::run_args::{OutputArgs, ServeArgs, failed};
 use crate::schedule::Pace;
 use crate::units::{parse_bytes, parse_duration, parse_rate};
-use kinds::{Data, Kind, KINDS};
+use kinds::{Data, KINDS, Kind};
 use noise::{Achieved, Control};
 use scene::{BROKERS, LEADER};
 
@@ -184,14 +184,24 @@ fn measure(args: &TenantsArgs, dir: &std::path::Path, out: &mut dyn Write) -> Re
     let harmed = count(&|it| it.errors > 0 || it.leader_changes > 0);
     let silent = count(&|it| it.noise.answers == 0);
     if silent > 0 {
-        writeln!(out, "{silent} kinds got no answer and prove nothing: the noisy client runs only on idle CPUs, so stop other work")?;
+        writeln!(
+            out,
+            "{silent} kinds got no answer and prove nothing: the noisy client runs only on idle CPUs, so stop other work"
+        )?;
     }
     let peak = rows
         .iter()
         .map(|it| it.peak_memory_bytes)
         .max()
         .unwrap_or(0);
-    writeln!(out, "of {} kinds, {slow} raised the p99 more than {} times and {harmed} caused errors or leader changes; peak memory {} MiB of a bound of {} MiB", rows.len(), max_ratio, peak >> 20, bound >> 20)?;
+    writeln!(
+        out,
+        "of {} kinds, {slow} raised the p99 more than {} times and {harmed} caused errors or leader changes; peak memory {} MiB of a bound of {} MiB",
+        rows.len(),
+        max_ratio,
+        peak >> 20,
+        bound >> 20
+    )?;
     Ok(Report {
         schema: "felix-bench-tenants/1",
         rate: args.rate,

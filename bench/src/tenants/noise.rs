@@ -3,20 +3,20 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::SyncSender;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{ensure, Result};
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use felix_uring_protocol::wire::client::{Features, FrameReader, ReadEvent, ReadLimits};
 use serde::Serialize;
 use serde_json::json;
 use tokio::task::spawn_local;
 
-use super::kinds::{json_frame, Data, Kind};
-use crate::cache::session::{connect, connect_with, CachePlan};
+use super::kinds::{Data, Kind, json_frame};
+use crate::cache::session::{CachePlan, connect, connect_with};
 use crate::cpu::CpuShare;
 use crate::quic::tokio_side::block_on;
 

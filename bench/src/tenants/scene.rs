@@ -6,16 +6,16 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
-use felix_uring_protocol::auth::{mint, MintRequest};
+use felix_uring_protocol::auth::{MintRequest, mint};
 use felix_uring_server::cluster::{
-    open_or_create_signing_key, Cluster, EtcdSpec, ShardedSpec, KEY_ID, NAMESPACE,
+    Cluster, EtcdSpec, KEY_ID, NAMESPACE, ShardedSpec, open_or_create_signing_key,
 };
 
 use super::kinds::{FLOODED, STORED};
 use super::noise::CONNECTIONS;
 use crate::client::FelixNames;
 use crate::cpu::CpuPlan;
-use crate::forward::{manage, spec_of_own, Destination};
+use crate::forward::{Destination, manage, spec_of_own};
 
 pub(super) const BROKERS: usize = 3;
 /// The broker that leads the noisy tenant's shards.

@@ -9,12 +9,12 @@ use clap::Args;
 use felix_uring_server::quic::probe::ProbeReport;
 use serde::{Deserialize, Serialize};
 
-use super::measure::{measure, Shape};
+use super::measure::{Shape, measure};
 use super::server::{ServerProcess, Side};
 use crate::cpu::usable_cpus;
 use crate::meter::Spread;
 use crate::place::WorkDir;
-use crate::report::{write_json, Row};
+use crate::report::{Row, write_json};
 
 /// Flags of `quic`.
 #[derive(Debug, Clone, Args)]

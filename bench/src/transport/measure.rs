@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use felix_uring_client::any_local;
 use felix_uring_server::quic::probe::{self, ProbeReport};
-use felix_uring_server::quic::{bind_udp, TransportSettings};
+use felix_uring_server::quic::{TransportSettings, bind_udp};
 
 use super::server::{ServerProcess, Side};
 use crate::cpu::on_executor;

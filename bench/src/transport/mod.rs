@@ -4,6 +4,6 @@ mod command;
 mod measure;
 mod server;
 
-pub use command::{run_quic, QuicArgs};
-pub use measure::{measure, Shape};
-pub use server::{run_server, ServerArgs, ServerProcess, Side};
+pub use command::{QuicArgs, run_quic};
+pub use measure::{Shape, measure};
+pub use server::{ServerArgs, ServerProcess, Side, run_server};

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, Context, Result};
+use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
 use felix_uring_server::cluster::ChildProcess;
 use felix_uring_server::quic::probe::{self, ProbeIdentity, ProbeReport};

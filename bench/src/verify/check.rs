@@ -9,9 +9,9 @@ use std::collections::HashMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::ledger::{placement, Ledger};
+use super::ledger::{Ledger, placement};
 use super::ranges::RangeSet;
-use crate::record::{parse_record, RecordId};
+use crate::record::{RecordId, parse_record};
 
 /// The most descriptions that `VerifyCounts::findings` keeps.
 const MAX_FINDINGS: usize = 8;

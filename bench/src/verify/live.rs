@@ -7,7 +7,7 @@
 use std::collections::{HashMap, VecDeque};
 
 use super::check::{Seen, VerifyCounts};
-use super::ledger::{placement, Checkpoint, Ledger, WriterLedger};
+use super::ledger::{Checkpoint, Ledger, WriterLedger, placement};
 use super::unverified::Unverified;
 use crate::record::parse_record;
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::net::UdpSocket;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use felix_bench::client::{run_load, trust, LoadSpec, Protocol, Target};
+use felix_bench::client::{LoadSpec, Protocol, Target, run_load, trust};
 use felix_bench::cpu::CpuShare;
 use felix_bench::schedule::Pace;
 use felix_uring::cluster::Cluster;

@@ -133,9 +133,11 @@ fn a_token_that_cannot_read_and_a_p99_that_is_not_held_are_reported_as_such() {
     let unverified = &report["unverified"];
     assert!(report["result"]["records"].as_u64() > Some(0));
     assert!(unverified["records"].as_u64() >= report["result"]["records"].as_u64());
-    assert!(unverified["reasons"]
-        .to_string()
-        .contains("could not be read"));
+    assert!(
+        unverified["reasons"]
+            .to_string()
+            .contains("could not be read")
+    );
     assert_eq!(report["verify"]["missing"], 0);
 
     let mut sweep = in_shell(&cluster, "sweep --rates 100 --rounds 1 --p99 1us", &json);
@@ -148,12 +150,16 @@ fn a_token_that_cannot_read_and_a_p99_that_is_not_held_are_reported_as_such() {
     let rate: u64 = rate.replace(',', "").parse().unwrap();
     assert!(rate <= 200, "{printed}");
     let report = read(&json);
-    assert!(report["answer"]
-        .as_str()
-        .unwrap()
-        .starts_with("no rate is held"));
+    assert!(
+        report["answer"]
+            .as_str()
+            .unwrap()
+            .starts_with("no rate is held")
+    );
     assert!(report["verify"]["checked"].as_u64() > Some(0), "{report}");
-    assert!(std::fs::read_to_string(svg)
-        .unwrap()
-        .contains("holds no rate"));
+    assert!(
+        std::fs::read_to_string(svg)
+            .unwrap()
+            .contains("holds no rate")
+    );
 }

@@ -3,11 +3,11 @@
 use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use crate::{
-    bench, check_form, command_to_json, command_to_json_and_text, eventually, run_to_json, text,
-    SERVE_FLAGS,
+    SERVE_FLAGS, bench, check_form, command_to_json, command_to_json_and_text, eventually,
+    run_to_json, text,
 };
 
 #[test]
@@ -132,9 +132,10 @@ fn two_broker_programs_run_in_turns() {
         let runs = [&pair["measured"], &pair["baseline"]];
         let configs = runs.map(|run| run["cluster"][0]["config"].as_str().unwrap());
         assert_eq!(configs.map(|it| it.contains("spin-us = 7 ")), [false, true]);
-        assert!(runs
-            .iter()
-            .all(|run| run["verify"]["checked"].as_u64() > Some(0)));
+        assert!(
+            runs.iter()
+                .all(|run| run["verify"]["checked"].as_u64() > Some(0))
+        );
         let [measured, baseline] = runs.map(|run| run["result"]["records_per_s"].as_f64().unwrap());
         ratios.push(measured / baseline);
     }
@@ -253,12 +254,15 @@ fn a_scene_with_retention_is_verified_as_it_goes_and_drawn() {
 
 #[test]
 fn a_sweep_recommends_what_it_measured_unless_the_load_held_that_back() {
-    let (report, printed) =
-        command_to_json_and_text("sweep --cores 1 --queue-depths 64 --rates 200 --rounds 1 --warmup 0 --forwarded --replicas 2 --readers 9");
-    assert!(report["shape"]
-        .as_str()
-        .unwrap()
-        .contains("forward, replicas 2"));
+    let (report, printed) = command_to_json_and_text(
+        "sweep --cores 1 --queue-depths 64 --rates 200 --rounds 1 --warmup 0 --forwarded --replicas 2 --readers 9",
+    );
+    assert!(
+        report["shape"]
+            .as_str()
+            .unwrap()
+            .contains("forward, replicas 2")
+    );
     assert!(
         report["lagging"][0]["read_mb_per_s"].as_f64() > Some(0.0),
         "{report}"

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use felix_uring::cluster::{BrokerProgram, Cluster, ClusterSpec, ShardedSpec};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use crate::udp_relay::{self, UdpRelay};
-use crate::{bench, command_to_json, eventually, outcome, text, SERVE_FLAGS};
+use crate::{SERVE_FLAGS, bench, command_to_json, eventually, outcome, text};
 
 pub(crate) fn cluster_spec(dir: &Path, brokers: usize) -> ClusterSpec {
     let program = BrokerProgram {
@@ -169,7 +169,9 @@ fn a_running_cluster_is_reported_as_it_is() {
 
     assert!(asked["forwarded_share"].as_f64().is_some_and(|it| it < 1.0));
 
-    let spread = format!("forward {common} --stream spread --rounds 1 --batch 1 --addr {owner},{other} --admin {admins}");
+    let spread = format!(
+        "forward {common} --stream spread --rounds 1 --batch 1 --addr {owner},{other} --admin {admins}"
+    );
     let start_s = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 2;
     let spread = command_to_json(&format!("{spread} --start-at {start_s}"));
     assert!(spread["mergeable"]["rounds"][0]["started_s"].as_f64() >= Some(start_s as f64));

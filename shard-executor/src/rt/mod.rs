@@ -22,7 +22,7 @@ mod task;
 mod wake;
 
 pub use self::alarm::Alarm;
-pub use self::core::{spawn_core, CoreHandle, CoreSpec};
+pub use self::core::{CoreHandle, CoreSpec, spawn_core};
 #[doc(hidden)]
 pub use self::deprecated::*;
 pub use self::error::{CoreError, StartError};
@@ -30,6 +30,6 @@ pub use self::error::{CoreError, StartError};
 pub use self::io_queue::IoQueue;
 pub use self::read_ready::{EventFd, ReadReady};
 pub use self::task::{
-    sleep, sleep_until, spawn_local, time_asleep, yield_if_needed, yield_now, Task, TaskEnded,
-    TaskHandle,
+    Task, TaskEnded, TaskHandle, sleep, sleep_until, spawn_local, time_asleep, yield_if_needed,
+    yield_now,
 };

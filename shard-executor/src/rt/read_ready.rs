@@ -4,7 +4,7 @@ use std::fs::File;
 use std::future::poll_fn;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::task::{ready, Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use super::reactor::Registered;
 

@@ -12,7 +12,7 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::time::Duration;
 
 use io_uring::types::{SubmitArgs, Timespec};
-use io_uring::{cqueue, squeue, EnterFlags, IoUring};
+use io_uring::{EnterFlags, IoUring, cqueue, squeue};
 
 /// A smaller ring would take as many pages.
 const LEAST_ENTRIES: usize = 32;

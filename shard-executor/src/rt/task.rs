@@ -1,13 +1,13 @@
 //! Tasks, sleeping and yielding inside a core.
 
-use std::future::{poll_fn, Future};
+use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use super::Alarm;
 use super::reactor::Reactor;
 use super::wake::tracked;
-use super::Alarm;
 
 /// A task of this core. Dropping it cancels the task; [`Task::detach`] lets it run on.
 #[must_use = "dropping a task cancels it; detach it to let it run"]

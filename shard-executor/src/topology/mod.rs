@@ -12,10 +12,10 @@ mod place;
 mod request;
 mod sys;
 
-pub use control::{leave_data_cpus, restore_affinity, use_control_cpus, PinnedThread};
-pub use place::{place, place_oversubscribed, Placement, PlacementError};
-pub use request::{parse_cpu_list, CoreRequest, CoreRequestError};
-pub use sys::{allowed_cpus, pin_current_thread, usable_cpus, Topology};
+pub use control::{PinnedThread, leave_data_cpus, restore_affinity, use_control_cpus};
+pub use place::{Placement, PlacementError, place, place_oversubscribed};
+pub use request::{CoreRequest, CoreRequestError, parse_cpu_list};
+pub use sys::{Topology, allowed_cpus, pin_current_thread, usable_cpus};
 
 /// One online CPU.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 use std::io;
 use std::path::Path;
 
-use super::request::parse_cpu_list;
 use super::Cpu;
+use super::request::parse_cpu_list;
 
 /// The online CPUs of the machine.
 #[derive(Clone, Debug, PartialEq, Eq)]

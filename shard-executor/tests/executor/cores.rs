@@ -7,8 +7,8 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use crate::PATIENCE;
-use shard_executor::rt::{self, spawn_core, Alarm, CoreSpec, ReadReady, StartError};
-use shard_executor::{inbox, Inbox, Mesh, MeshPort, Signal};
+use shard_executor::rt::{self, Alarm, CoreSpec, ReadReady, StartError, spawn_core};
+use shard_executor::{Inbox, Mesh, MeshPort, Signal, inbox};
 
 const ROUND_TRIPS: u64 = 200;
 const BURST: u64 = 5_000;

@@ -4,9 +4,9 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use crate::PATIENCE;
-use shard_executor::rt::{self, spawn_core, CoreError, CoreSpec};
-use shard_executor::stall::StallEvent;
 use shard_executor::StallMonitor;
+use shard_executor::rt::{self, CoreError, CoreSpec, spawn_core};
+use shard_executor::stall::StallEvent;
 
 #[test]
 fn a_panic_reaches_the_one_who_joins() {

@@ -1,7 +1,7 @@
 //! An executor that loses its CPU for a time slice at the wrong moment must not sleep forever.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::PATIENCE;

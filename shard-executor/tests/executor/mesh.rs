@@ -1,13 +1,13 @@
 //! Properties of the lanes, without executors.
 
 use std::future::Future;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Wake, Waker};
 
 use crate::PATIENCE;
 use proptest::prelude::*;
-use shard_executor::{inbox, Mesh};
+use shard_executor::{Mesh, inbox};
 
 #[derive(Default)]
 struct CountWakes(AtomicUsize);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::PATIENCE;
 use shard_executor::inbox;
-use shard_executor::rt::{self, spawn_core, CoreHandle, CoreSpec, ReadReady};
+use shard_executor::rt::{self, CoreHandle, CoreSpec, ReadReady, spawn_core};
 
 /// Joins a core, and fails if it hangs.
 fn join<R: Send>(core: CoreHandle<R>) -> R {

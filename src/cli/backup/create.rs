@@ -15,12 +15,12 @@ use serde_json::json;
 
 use super::directory::{Directory, Stock};
 use super::download::Download;
-use super::findings::{refuse_faults, Findings};
+use super::findings::{Findings, refuse_faults};
 use super::format::{Gap, Manifest, Notes, SavedLog, SavedShard};
-use super::history::{History, Summary, CLOCK_SLACK_S};
+use super::history::{CLOCK_SLACK_S, History, Summary};
 use super::lock::Mode;
 use super::survey::Survey;
-use super::{now_s, selector_text, size, CommandError, Common, Exit, Result, Selection, Transfer};
+use super::{CommandError, Common, Exit, Result, Selection, Transfer, now_s, selector_text, size};
 use crate::remote::cluster::Cluster;
 use crate::remote::workers::Pool;
 
@@ -122,7 +122,9 @@ pub(super) fn run(args: &CreateArgs, out: &mut dyn Write) -> Result<()> {
         [bytes, read, written].map(size),
         if is_whole { "" } else { "partial " },
     );
-    let text = format!("{kind}backup {id} holds {count} streams and caches in {bytes}; read {read} and wrote {written} in {seconds:.1} s");
+    let text = format!(
+        "{kind}backup {id} holds {count} streams and caches in {bytes}; read {read} and wrote {written} in {seconds:.1} s"
+    );
     findings.print_warnings();
     args.common.print(out, &findings.added_to(json), &text)?;
     refuse_faults(

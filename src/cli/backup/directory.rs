@@ -16,11 +16,11 @@ use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
 use super::files::{
-    create_partial, entries, finish_partial, format_error, io_error, make_dir, sync_dir, PARTIAL,
+    PARTIAL, create_partial, entries, finish_partial, format_error, io_error, make_dir, sync_dir,
 };
-use super::format::{log_directory, DataFile, Manifest, Notes};
+use super::format::{DataFile, Manifest, Notes, log_directory};
 use super::history::CLOCK_SLACK_S;
-use super::lock::{open_or_create, Lock, Mode};
+use super::lock::{Lock, Mode, open_or_create};
 use super::{CommandError, Result};
 use crate::owner::ActingAs;
 use crate::remote::cluster::locked;

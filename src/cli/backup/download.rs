@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
@@ -21,10 +21,10 @@ use felix_uring_protocol::wire::internal::{BackupAnswer, BackupOp, ReplicaLog};
 use storage_uring::segment_pool::free_bytes;
 
 use super::directory::{Directory, Files};
-use super::files::{check_file, LogWriter};
+use super::files::{LogWriter, check_file};
 use super::format::{Block, DataFile, SavedLog, SavedShard, UNPINNED};
-use super::{size, CommandError};
-use crate::remote::cluster::{locked, Cluster};
+use super::{CommandError, size};
+use crate::remote::cluster::{Cluster, locked};
 use crate::remote::link::{Link, LogAt};
 use crate::remote::workers::{Attempt, Fault, Worker};
 
@@ -298,7 +298,10 @@ impl LogReader<'_, '_> {
             self.dir.parent().unwrap_or(&self.dir),
         );
         if kept > 0 && free_bytes(data).is_ok_and(|free| free < kept) {
-            let text = format!("the directory is on a broker's disk, whose last {} are kept for clients; prune, or use another disk", size(kept));
+            let text = format!(
+                "the directory is on a broker's disk, whose last {} are kept for clients; prune, or use another disk",
+                size(kept)
+            );
             return Err(CommandError::failed(text).into());
         }
         Ok(())

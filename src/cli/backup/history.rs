@@ -9,8 +9,8 @@ use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::ids::ShardKind;
 
 use super::directory::{Directory, Files, Stock};
-use super::format::{totals, Gap, Manifest, Notes};
-use super::{now_s, selector, CommandError, Result, Selection};
+use super::format::{Gap, Manifest, Notes, totals};
+use super::{CommandError, Result, Selection, now_s, selector};
 
 /// Clocks that differ by more than this are taken to be wrong.
 pub(super) const CLOCK_SLACK_S: u64 = 300;
@@ -117,7 +117,7 @@ impl Summary {
         }
     }
 
-    pub(super) fn gaps_of(&self, name: &Name) -> impl Iterator<Item = &Gap> {
+    pub(super) fn gaps_of(&self, name: &Name) -> impl Iterator<Item = &Gap> + use<'_> {
         let name = name.to_string();
         self.notes.gaps.iter().filter(move |it| it.name == name)
     }

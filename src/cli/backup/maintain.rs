@@ -5,14 +5,14 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use super::directory::{Directory, Files, Stock};
 use super::files::{check_file, format_error};
-use super::findings::{refuse_faults, Findings};
-use super::history::{History, Summary, CLOCK_SLACK_S};
+use super::findings::{Findings, refuse_faults};
+use super::history::{CLOCK_SLACK_S, History, Summary};
 use super::lock::Mode;
-use super::{now_s, seconds, selector_text, size, CommandError, Common, Result};
+use super::{CommandError, Common, Result, now_s, seconds, selector_text, size};
 use crate::remote::workers::Pool;
 
 const SUPERSEDED: &str = "older backups cannot be restored whole, but newer ones can";
@@ -231,5 +231,8 @@ pub(super) fn verify(args: &VerifyArgs, out: &mut dyn Write) -> Result<()> {
     );
     findings.print_warnings();
     args.common.print(out, &findings.added_to(json), &text)?;
-    refuse_faults(&findings.faults, "make a new backup, which reads again what the brokers still have, or replace the files from another copy")
+    refuse_faults(
+        &findings.faults,
+        "make a new backup, which reads again what the brokers still have, or replace the files from another copy",
+    )
 }

@@ -19,10 +19,10 @@ use clap::{Args, Subcommand};
 use felix_uring_protocol::backup as format;
 use felix_uring_server::config::PeerArgs;
 
-use super::exit::{output_error, CommandError, Exit};
+use super::exit::{CommandError, Exit, output_error};
 use super::manage::seconds;
 use super::now_s;
-use super::remote::selection::{selector, selector_text, Selection};
+use super::remote::selection::{Selection, selector, selector_text};
 use super::remote::size;
 
 type Result<T> = std::result::Result<T, CommandError>;

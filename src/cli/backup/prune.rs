@@ -9,10 +9,10 @@ use serde_json::json;
 
 use super::directory::{Directory, Stock};
 use super::files::io_error;
-use super::findings::{refuse_faults, Findings};
+use super::findings::{Findings, refuse_faults};
 use super::history::{History, Summary};
 use super::lock::Mode;
-use super::{now_s, seconds, size, CommandError, Common, Consent, Exit, Result};
+use super::{CommandError, Common, Consent, Exit, Result, now_s, seconds, size};
 use crate::manage::{announce, listing};
 
 #[derive(Debug, Args)]
@@ -42,7 +42,10 @@ pub(super) fn run(args: &PruneArgs, out: &mut dyn Write) -> Result<()> {
             false => findings.faults.push(CommandError::new(error.exit, error)),
         }
     }
-    refuse_faults(&findings.faults, "nothing was deleted, because these backups may need any file; replace or delete their manifests")?;
+    refuse_faults(
+        &findings.faults,
+        "nothing was deleted, because these backups may need any file; replace or delete their manifests",
+    )?;
     let (old, kept): (Vec<_>, Vec<_>) = history
         .backups
         .iter()

@@ -9,7 +9,7 @@ use felix_uring_protocol::catalog::etcd::key::{Key, Name};
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::ids::NodeId;
 
-use super::format::{full_access_digest, BrokerFacts, Gap};
+use super::format::{BrokerFacts, Gap, full_access_digest};
 use super::{Result, Selection};
 use crate::remote::cluster::Cluster;
 use crate::remote::workers::{Pool, RETRY_PAUSE};

@@ -5,19 +5,19 @@ use std::io::Write;
 use std::os::unix::ffi::OsStringExt;
 
 use clap::{Args, Subcommand};
-use felix_uring_client::{encode, request, Client, Connection, Outage};
+use felix_uring_client::{Client, Connection, Outage, encode, request};
 use felix_uring_protocol::ids::ShardKind;
 use felix_uring_protocol::wire::client::messages::{
     CacheDelete, CacheGet, CacheOk, CachePut, CacheValue,
 };
 use felix_uring_protocol::wire::client::{Blob, Message};
-use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
+use felix_uring_protocol::wire::routing::{Routing, shard_for_key};
 use serde::de::DeserializeOwned;
 
-use super::client::{lookup_error, ClientArgs};
+use super::client::{ClientArgs, lookup_error};
 use super::lines::read_whole;
-use super::print::{escaped, Format};
-use super::{name_of, CommandError, Name, Result};
+use super::print::{Format, escaped};
+use super::{CommandError, Name, Result, name_of};
 use crate::exit::output_error;
 
 pub(super) const HELP: &str = "Examples:\n  \

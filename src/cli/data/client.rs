@@ -12,9 +12,9 @@ use felix_uring_protocol::catalog::HostPort;
 use felix_uring_protocol::limits::MAX_CREDENTIAL_BYTES;
 use felix_uring_protocol::wire::client::messages::Auth;
 use felix_uring_protocol::wire::client::{ErrorCode, Features, Flags};
-use felix_uring_server::tls::admin::{client_config, system_client_config};
 use felix_uring_server::tls::CLIENT_ALPN;
-use futures_util::{stream, StreamExt, TryStreamExt};
+use felix_uring_server::tls::admin::{client_config, system_client_config};
+use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::{CommandError, Exit, Name, Result};
 use crate::manage::seconds;

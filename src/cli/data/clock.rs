@@ -4,11 +4,11 @@ use std::str::FromStr;
 
 use felix_uring_client::{Client, Fault};
 use felix_uring_protocol::units::seconds_with_unit;
-use felix_uring_protocol::wire::client::later::{self, ClockReading, ClockRequest};
 use felix_uring_protocol::wire::client::Message;
+use felix_uring_protocol::wire::client::later::{self, ClockReading, ClockRequest};
 
-use super::position::Position;
 use super::Result;
+use super::position::Position;
 
 pub(super) const SECOND_US: u64 = 1_000_000;
 

@@ -8,7 +8,7 @@ use clap::Args;
 
 use super::client::ClientArgs;
 use super::clock::PositionOrAge;
-use super::{reader, stream_name, worker, Name, Result};
+use super::{Name, Result, reader, stream_name, worker};
 use crate::manage::seconds;
 
 pub(super) const HELP: &str = "Examples:\n  \

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::io::Write;
 
 use clap::{Args, Subcommand};
-use felix_uring_client::{request, Client};
+use felix_uring_client::{Client, request};
 use felix_uring_protocol::wire::client::later::{self, CountedGroup, CountedGroupPage, GroupList};
 use felix_uring_protocol::wire::client::messages::{
     GroupDelete, GroupDeleted, GroupDescribe, GroupInfo, GroupPosition, GroupSeek, StartAt,
 };
 use felix_uring_protocol::wire::client::{ErrorCode, Message};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use super::client::{each, lookup_error};
 use super::clock::PositionOrAge;

@@ -6,7 +6,7 @@ use felix_uring_protocol::wire::client::Blob;
 use felix_uring_protocol::wire::routing::Routing;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use super::layout::Layout;
 
@@ -71,9 +71,15 @@ impl Dropped {
     /// Continues "line 7".
     pub(super) fn warning(self) -> &'static str {
         match self {
-            Self::Headers => "has headers, which records here do not have; to keep them, put them into the payload",
-            Self::Time => "has a time, but records get the time of their publish; to keep it, put it into the payload",
-            Self::Tombstone => "is a tombstone, which streams here do not have; such lines become empty records",
+            Self::Headers => {
+                "has headers, which records here do not have; to keep them, put them into the payload"
+            }
+            Self::Time => {
+                "has a time, but records get the time of their publish; to keep it, put it into the payload"
+            }
+            Self::Tombstone => {
+                "is a tombstone, which streams here do not have; such lines become empty records"
+            }
         }
     }
 }

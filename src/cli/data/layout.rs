@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use felix_uring_client::{request, Attempt, Client};
+use felix_uring_client::{Attempt, Client, request};
 use felix_uring_protocol::wire::client::messages::{StreamShards, StreamShardsView};
 use felix_uring_protocol::wire::routing::Routing;
 

@@ -4,18 +4,18 @@ use std::cell::{Cell, RefCell};
 use std::io::Write;
 
 use clap::{ArgGroup, Args};
-use felix_uring_client::{request, Client, Connection, Fault, Lookup, Outage};
+use felix_uring_client::{Client, Connection, Fault, Lookup, Outage, request};
 use felix_uring_protocol::wire::client::later::{self, GroupSkip};
 use felix_uring_protocol::wire::client::messages::{
     CacheOk, GroupDeadLetterList, GroupDeadLetters, GroupDiscard, GroupRedrive, StreamRecord,
 };
 use felix_uring_protocol::wire::client::{ErrorCode, Message};
-use futures_util::{stream, StreamExt, TryStreamExt};
-use serde_json::{json, Value};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde_json::{Value, json};
 
 use super::client::{each, lookup_error};
-use super::group::{count_redriven, describe, Named};
-use super::print::{escaped, Format, Record};
+use super::group::{Named, count_redriven, describe};
+use super::print::{Format, Record, escaped};
 use super::target::{Consent, Output};
 use super::{CommandError, Result};
 use crate::exit::output_error;

@@ -9,7 +9,7 @@ use felix_uring_protocol::limits::MAX_RECORD_BYTES;
 use felix_uring_protocol::wire::internal::Payloads;
 use felix_uring_protocol::wire::routing::shard_for_key;
 
-use super::import::{parse_json, without_byte_order_mark, Destination, Dropped, Line};
+use super::import::{Destination, Dropped, Line, parse_json, without_byte_order_mark};
 use super::layout::Layout;
 
 /// The most that one read takes, and so about the size of a batch.

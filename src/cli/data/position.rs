@@ -3,12 +3,12 @@
 use std::ops::Range;
 use std::str::FromStr;
 
-use felix_uring_client::{request, Client, Fault};
+use felix_uring_client::{Client, Fault, request};
 use felix_uring_protocol::backup::is_first_offset;
 use felix_uring_protocol::catalog::etcd::removal::OFFSET_STEP;
 use felix_uring_protocol::wire::client::messages::{OffsetForTime, OffsetValue, StreamRecords};
-use time::format_description::well_known::Rfc3339;
 use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 use super::print::format_time_us;
 use super::{CommandError, Result};
@@ -51,7 +51,8 @@ impl Position {
     pub(super) fn check_shards(self, shards: &Range<u32>) -> Result<()> {
         match (self, shards.len()) {
             (Self::Offset(1..), count @ 2..) => Err(CommandError::usage(format!(
-                "an offset belongs to one shard, and the stream has {count}; add --shard, or give a time"))),
+                "an offset belongs to one shard, and the stream has {count}; add --shard, or give a time"
+            ))),
             _ => Ok(()),
         }
     }

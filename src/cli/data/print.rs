@@ -8,8 +8,8 @@ use felix_uring_protocol::wire::client::Blob;
 use felix_uring_protocol::wire::routing::Routing;
 use felix_uring_server::logging::one_line;
 use serde::Serialize;
-use time::macros::format_description;
 use time::OffsetDateTime;
+use time::macros::format_description;
 
 use super::layout::Layout;
 

@@ -10,7 +10,7 @@ use felix_uring_protocol::wire::client::messages::PublishOk;
 use felix_uring_protocol::wire::client::{
     AckGranularity, AckRequest, ErrorCode, ProducerSequence, PublishBatch,
 };
-use tokio::sync::{mpsc, SemaphorePermit};
+use tokio::sync::{SemaphorePermit, mpsc};
 
 use super::lines::Batch;
 

@@ -8,18 +8,18 @@ use std::ops::Range;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
-use clap::builder::NonEmptyStringValueParser;
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use felix_uring_client::Client;
 use futures_util::future::{join, join_all};
 use serde_json::json;
-use tokio::sync::{mpsc, Semaphore};
+use tokio::sync::{Semaphore, mpsc};
 
 use super::client::ClientArgs;
 use super::layout::Layout;
-use super::lines::{add_lines, read_whole, Batch, Keys, Splitter, READ_BYTES};
+use super::lines::{Batch, Keys, READ_BYTES, Splitter, add_lines, read_whole};
 use super::producer::{Producer, Queued};
-use super::{signals, stream_name, CommandError, Name, Result};
+use super::{CommandError, Name, Result, signals, stream_name};
 use crate::exit::output_error;
 
 pub(super) const HELP: &str = "Examples:\n  \

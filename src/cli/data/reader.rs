@@ -9,12 +9,12 @@ use felix_uring_client::{Attempt, Client, Connection, Fault, Lookup, Outage};
 use felix_uring_protocol::wire::client::messages::{StartAt, StreamRecord, StreamRecords};
 use felix_uring_protocol::wire::client::{EventBatch, ToClient};
 use futures_util::future::join_all;
-use futures_util::{stream, TryStreamExt};
+use futures_util::{TryStreamExt, stream};
 
 use super::client::each;
 use super::clock::Dated;
 use super::consume::Consume;
-use super::position::{deleted_offsets, Position};
+use super::position::{Position, deleted_offsets};
 use super::print::{Format, Record};
 use super::{CommandError, Exit, Result};
 use crate::exit::output_error;
@@ -305,7 +305,7 @@ impl Reader<'_> {
                 }
                 Lookup::Trimmed => {}
                 Lookup::Event(_) | Lookup::NoEvent | Lookup::BeyondEnd => {
-                    return Ok(Ending::Diverged)
+                    return Ok(Ending::Diverged);
                 }
             }
         }

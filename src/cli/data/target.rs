@@ -5,10 +5,10 @@ use std::io::Write;
 
 use clap::Args;
 use felix_uring_client::Client;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use super::client::ClientArgs;
-use super::{stream_name, CommandError, Exit, Name, Result};
+use super::{CommandError, Exit, Name, Result, stream_name};
 use crate::exit::output_error;
 use crate::manage::{announce, ask};
 use crate::status::table;

@@ -14,8 +14,8 @@ use storage_uring::offline::{Editor, Keep, Reader};
 use storage_uring::{LogKind, LogName, StorageError};
 
 use super::next_offset::Placement;
-use super::{check_data_dir, damage_line, open, storage_error, title, MAX_THREADS};
-use crate::exit::{output_error, CommandError, Exit};
+use super::{MAX_THREADS, check_data_dir, damage_line, open, storage_error, title};
+use crate::exit::{CommandError, Exit, output_error};
 use crate::serve::command_error;
 
 const DISOWN_SHARDS_PLAN: &str = "A deleted replica of a shard that has others is not in sync and does not lead until it has caught up.\n\
@@ -259,7 +259,9 @@ pub(super) fn delete(args: &DeleteArgs, out: &mut dyn Write) -> Result<Exit, Com
     }
     if shards.is_empty() {
         let dir = args.target.dir.display();
-        return Err(CommandError::usage(format!("no such shard of {path} is stored here; `felix-uring log inspect {dir}` lists the logs")));
+        return Err(CommandError::usage(format!(
+            "no such shard of {path} is stored here; `felix-uring log inspect {dir}` lists the logs"
+        )));
     }
     let placement = Placement::read(check_data_dir(&args.target.dir)?.main())?;
     let (mut plan, mut logs) = (Vec::new(), Vec::new());

@@ -11,8 +11,8 @@ use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::guard::Identity;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_server::lifecycle::identity::{files, membership};
-use storage_uring::offline::OfflineLog;
 use storage_uring::LogName;
+use storage_uring::offline::OfflineLog;
 
 use crate::exit::CommandError;
 use crate::serve::command_error;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{ArgGroup, Args};
 use felix_uring_server::lifecycle::disks::Disks;
 
-use crate::exit::{output_error, CommandError, Exit};
+use crate::exit::{CommandError, Exit, output_error};
 use crate::owner::ActingAs;
 use crate::serve::command_error;
 

@@ -21,9 +21,9 @@ use super::omitted::Table;
 use super::queue::require_once;
 use super::removal::Remover;
 use super::restore::refuse_restoring;
-use super::session::{expect_state, names, refuse_any, Consent, Plan, Store};
+use super::session::{Consent, Plan, Store, expect_state, names, refuse_any};
 use super::sharded::{self, Outdated};
-use super::{access, tenant, Result};
+use super::{Result, access, tenant};
 use crate::exit::{CommandError, Exit};
 
 #[derive(Debug, Args)]

@@ -13,10 +13,10 @@ use felix_uring_protocol::catalog::etcd::rebalance::Sizes;
 use felix_uring_protocol::catalog::etcd::store::Revision;
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use felix_uring_server::admin::health::items;
 use felix_uring_server::admin::AdminClient;
-use serde::de::DeserializeOwned;
+use felix_uring_server::admin::health::items;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_client::any_local;
+use felix_uring_protocol::catalog::HostPort;
 use felix_uring_protocol::catalog::etcd::health::Attention;
 use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::HostPort;
 use felix_uring_protocol::ids::NodeId;
-use felix_uring_server::tls::served::{unverified_client_config, ClientTrust, ServedCertificate};
+use felix_uring_server::tls::served::{ClientTrust, ServedCertificate, unverified_client_config};
 use futures_util::future::select_ok;
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::pki_types::CertificateDer;

@@ -3,11 +3,11 @@
 use std::io::Write;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use clap::{value_parser, Args};
+use clap::{Args, value_parser};
 use felix_uring_protocol::catalog::etcd::key::{Key, Name};
 use felix_uring_protocol::catalog::etcd::store::Step;
 use felix_uring_protocol::catalog::etcd::values::{
-    Cluster, ClusterState, Id, Spec, Unknown, MAX_SHARDS,
+    Cluster, ClusterState, Id, MAX_SHARDS, Spec, Unknown,
 };
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::queue::queue_of_spec;
@@ -17,18 +17,18 @@ use felix_uring_protocol::limits::MAX_RETENTION_BYTES;
 use felix_uring_protocol::units::parse_size;
 use felix_uring_protocol::wire::routing::Routing;
 
+use super::Result;
 use super::brokers::Admins;
 use super::effects::Effects;
 use super::nesting::refuse_nested;
 use super::queue::QueueFlags;
 use super::restore::refuse_restoring;
-use super::session::{expect_state, seconds, size_up_to, Consent, Plan};
+use super::session::{Consent, Plan, expect_state, seconds, size_up_to};
 use super::sharded::{
-    change, create, default_replicas, pending, pending_on_live_brokers, Outdated,
+    Outdated, change, create, default_replicas, pending, pending_on_live_brokers,
 };
 use super::shards::fixed_width;
 use super::tenant::TenantSettings;
-use super::Result;
 use crate::exit::CommandError;
 
 const NOT_DECLARED: &str = "it does not exist; declare it with `felix-uring cluster create`";
@@ -73,13 +73,8 @@ pub(super) fn subject(text: &str) -> std::result::Result<Subject, &'static str> 
 pub(crate) fn one_of<T: Copy + Send + Sync + 'static>(
     [first, second]: [(&'static str, T); 2],
 ) -> impl TypedValueParser<Value = T> {
-    PossibleValuesParser::new([first.0, second.0]).map(move |word| {
-        if word == first.0 {
-            first.1
-        } else {
-            second.1
-        }
-    })
+    PossibleValuesParser::new([first.0, second.0])
+        .map(move |word| if word == first.0 { first.1 } else { second.1 })
 }
 
 fn usage_unless(is_right: bool, message: impl std::fmt::Display) -> Result<()> {
@@ -175,7 +170,12 @@ impl Declaration {
             "--keep-for, --max-backlog-bytes and --group-* are for streams",
         )?;
         let brokers = view.nodes.len();
-        usage_unless(usize::from(given.replicas.unwrap_or(0)) <= brokers, format!("more replicas than the {brokers} brokers that have joined; start more brokers first"))?;
+        usage_unless(
+            usize::from(given.replicas.unwrap_or(0)) <= brokers,
+            format!(
+                "more replicas than the {brokers} brokers that have joined; start more brokers first"
+            ),
+        )?;
         let replicas = given.replicas.unwrap_or(spec.replicas);
         let usual = spec.wanted_consistency();
         let usual = usual.after_resize(spec.replicas, replicas);
@@ -388,7 +388,10 @@ impl Set {
             !tenant.is_empty() || *sharding != Sharding::default(),
         );
         let is_cluster = matches!(name, Subject::Cluster);
-        usage_unless(given == (is_cluster, !is_cluster), "give at least one setting: the planner's limits for `cluster`, the others for a tenant, stream or cache")?;
+        usage_unless(
+            given == (is_cluster, !is_cluster),
+            "give at least one setting: the planner's limits for `cluster`, the others for a tenant, stream or cache",
+        )?;
         let effects = Effects::new(&self.admins);
         self.consent.run(
             out,

@@ -8,8 +8,8 @@ use felix_uring_protocol::catalog::etcd::key::Key;
 use felix_uring_protocol::catalog::etcd::values::ClusterState;
 use serde_json::json;
 
-use super::session::{cluster_of, refuse_any, Access};
 use super::Result;
+use super::session::{Access, cluster_of, refuse_any};
 use crate::exit::{CommandError, Exit};
 
 const HEADING: &str = "# Tenants, streams and caches, for `felix-uring cluster apply`.\n";

@@ -13,7 +13,7 @@ use felix_uring_protocol::ids::ShardKind;
 use felix_uring_server::admin::health::items;
 use serde_json::Value;
 
-use super::brokers::{text, Admins, Logs, NEXT_LISTING};
+use super::brokers::{Admins, Logs, NEXT_LISTING, text};
 
 /// How far this host's clock may be ahead of the brokers' and still be used. Tokens have the same leeway.
 const CLOCK_LEEWAY: Duration = Duration::from_secs(60);

@@ -11,12 +11,12 @@ use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::policy::format_time;
 use felix_uring_protocol::catalog::queue::queue_of_spec;
 use felix_uring_protocol::ids::ShardKind;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use super::brokers::Admins;
-use super::session::{cluster_of, listing, names, Access};
-use super::tenant::describe_quotas;
 use super::Result;
+use super::brokers::Admins;
+use super::session::{Access, cluster_of, listing, names};
+use super::tenant::describe_quotas;
 use crate::status::table;
 
 #[derive(Debug, Args)]

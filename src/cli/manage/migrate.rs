@@ -11,18 +11,18 @@ use felix_uring_protocol::catalog::etcd::store::Step;
 use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Id, MAX_SHARDS};
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::etcd::{export, import};
-use felix_uring_protocol::catalog::queue::{has_queues, WORK_QUEUES};
+use felix_uring_protocol::catalog::queue::{WORK_QUEUES, has_queues};
 use felix_uring_protocol::catalog::{Catalog, CatalogFile};
 use felix_uring_protocol::ids::NodeId;
 use felix_uring_server::admin::health::items;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use super::brokers::{text, Admins};
+use super::Result;
+use super::brokers::{Admins, text};
 use super::moves::count;
 use super::nesting::refuse_nested;
 use super::restore::refuse_restoring;
-use super::session::{cluster_of, expect_state, refuse_any, set_state, Consent, Plan, Store};
-use super::Result;
+use super::session::{Consent, Plan, Store, cluster_of, expect_state, refuse_any, set_state};
 use crate::exit::{CommandError, Exit};
 use crate::status::fill;
 

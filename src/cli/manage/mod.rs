@@ -76,9 +76,7 @@ pub(super) enum Command {
     #[command(after_help = "Example:\n  felix-uring cluster dump > streams.toml")]
     Dump(session::Access),
     /// End the tokens that one subject of a tenant has been issued so far
-    #[command(
-        after_help = "Example:\n  felix-uring cluster revoke tenant/t1 --sub billing --wait"
-    )]
+    #[command(after_help = "Example:\n  felix-uring cluster revoke tenant/t1 --sub billing --wait")]
     Revoke(tenant::Revoke),
     /// Remove a tenant, or a stream or cache with its records; this can be undone for a grace period
     #[command(

@@ -6,15 +6,15 @@ use std::io::Write;
 
 use clap::{ArgGroup, Args};
 use felix_uring_protocol::catalog::etcd::key::Key;
-use felix_uring_protocol::catalog::etcd::shard::{min_in_sync, Goal, Replica, ShardState};
+use felix_uring_protocol::catalog::etcd::shard::{Goal, Replica, ShardState, min_in_sync};
 use felix_uring_protocol::catalog::etcd::store::Step;
 use felix_uring_protocol::catalog::etcd::values::{ClusterState, Intent, Node};
 use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
 use felix_uring_protocol::ids::{NodeId, ShardId};
 
-use super::brokers::Admins;
-use super::session::{expect_state, names, refuse_any, shard_id, state_of, Consent, Plan};
 use super::Result;
+use super::brokers::Admins;
+use super::session::{Consent, Plan, expect_state, names, refuse_any, shard_id, state_of};
 use crate::exit::{CommandError, Exit};
 
 /// Until it is open again and could fail over.
@@ -219,7 +219,11 @@ impl Broker {
                     plan.details.insert(0, format!("its replicas of the removed {name} are not copied, so an undo would be without them"));
                 }
             }
-            refuse_any(Exit::Failed, "no active broker is free to take these shards; start another broker, or lower their replicas:", &stuck)?;
+            refuse_any(
+                Exit::Failed,
+                "no active broker is free to take these shards; start another broker, or lower their replicas:",
+                &stuck,
+            )?;
             Ok(plan)
         };
         self.consent.run(out, plan, |view| {

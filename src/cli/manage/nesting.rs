@@ -1,7 +1,7 @@
 //! No cluster is created at a prefix that contains another cluster's, or lies inside it.
 
-use super::session::{refuse_any, Access};
 use super::Result;
+use super::session::{Access, refuse_any};
 use crate::exit::Exit;
 
 /// A prefix that has a cluster already is left to the command.

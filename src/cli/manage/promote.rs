@@ -5,15 +5,15 @@ use std::io::Write;
 
 use clap::Args;
 use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::shard::{min_in_sync, ShardState};
+use felix_uring_protocol::catalog::etcd::shard::{ShardState, min_in_sync};
 use felix_uring_protocol::catalog::etcd::store::Step;
 use felix_uring_protocol::catalog::etcd::values::{ClusterState, Intent};
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 
-use super::brokers::{Admins, Logs};
-use super::session::{expect_state, listing, names, refuse_any, state_of, Consent, Plan};
 use super::Result;
+use super::brokers::{Admins, Logs};
+use super::session::{Consent, Plan, expect_state, listing, names, refuse_any, state_of};
 use crate::exit::{CommandError, Exit};
 
 #[derive(Debug, Clone)]

@@ -10,14 +10,14 @@ use felix_uring_protocol::catalog::etcd::store::{Change, Step};
 use felix_uring_protocol::catalog::etcd::values::Spec;
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::queue::{
-    parse_delay, parse_timeout, queue_of_spec, set_queue, GroupOrder, QueueSettings, MAX_ATTEMPTS,
-    WORK_QUEUES,
+    GroupOrder, MAX_ATTEMPTS, QueueSettings, WORK_QUEUES, parse_delay, parse_timeout,
+    queue_of_spec, set_queue,
 };
 use felix_uring_protocol::limits::MAX_RETENTION_BYTES;
 
+use super::Result;
 use super::declare::one_of;
 use super::session::{refuse_any, size_up_to};
-use super::Result;
 use crate::exit::{CommandError, Exit};
 
 /// The new value of a setting. The default value removes the setting.

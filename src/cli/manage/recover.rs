@@ -5,21 +5,21 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
+use felix_uring_protocol::catalog::Consistency;
 use felix_uring_protocol::catalog::etcd::dormant::{REMOVAL_GRACE, RESTORES};
 use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::shard::{min_in_sync, ShardState};
+use felix_uring_protocol::catalog::etcd::shard::{ShardState, min_in_sync};
 use felix_uring_protocol::catalog::etcd::store::{Change, Step};
 use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Gone, Id};
 use felix_uring_protocol::catalog::etcd::view::{Snapshot, View};
 use felix_uring_protocol::catalog::guard::Limits;
-use felix_uring_protocol::catalog::Consistency;
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use serde::Deserialize;
 
-use super::brokers::{client, cut_off, Admins, Logs, NEXT_LISTING};
+use super::brokers::{Admins, Logs, NEXT_LISTING, client, cut_off};
 use super::retention::{self, limits_of};
-use super::session::{cluster_of, names, refuse_any, Consent, Plan};
-use super::{access, Result};
+use super::session::{Consent, Plan, cluster_of, names, refuse_any};
+use super::{Result, access};
 use crate::exit::{CommandError, Exit};
 
 /// Generations skipped, in case a broker that does not answer was given some.
@@ -353,7 +353,9 @@ impl Recover {
             ClusterState::Importing | ClusterState::Frozen
         );
         if is_migrating {
-            return Err(CommandError::failed("the cluster was being imported or exported; restart its brokers with the catalog file"));
+            return Err(CommandError::failed(
+                "the cluster was being imported or exported; restart its brokers with the catalog file",
+            ));
         }
         cluster.state = ClusterState::Running;
         // These names may come from another copy than the key `cluster`.
@@ -400,7 +402,11 @@ impl Recover {
             plan.steps.push(Step::put(&key, 0, &next));
         }
         if !self.accept_loss {
-            refuse_any(Exit::WouldLoseData, "these shards may have had a newer leader; start the missing brokers, or add --accept-loss:", &doubts)?;
+            refuse_any(
+                Exit::WouldLoseData,
+                "these shards may have had a newer leader; start the missing brokers, or add --accept-loss:",
+                &doubts,
+            )?;
         }
         plan.details.splice(..0, doubts);
         if !client().has_tls() {

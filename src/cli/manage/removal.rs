@@ -14,10 +14,10 @@ use felix_uring_protocol::catalog::policy::format_time;
 use felix_uring_protocol::ids::TenantId;
 
 use super::brokers::Admins;
-use super::declare::{subject, Subject};
+use super::declare::{Subject, subject};
 use super::effects::Effects;
-use super::session::{cluster_of, expect_state, names, refuse_any, Consent, Plan};
-use super::{tenant, undo, Result};
+use super::session::{Consent, Plan, cluster_of, expect_state, names, refuse_any};
+use super::{Result, tenant, undo};
 use crate::exit::{CommandError, Exit};
 
 #[derive(Debug, Args)]

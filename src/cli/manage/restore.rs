@@ -7,21 +7,21 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::etcd::dormant::{require_all, Restore, RestoreTarget, RESTORES};
+use felix_uring_protocol::catalog::Consistency;
+use felix_uring_protocol::catalog::etcd::dormant::{RESTORES, Restore, RestoreTarget, require_all};
 use felix_uring_protocol::catalog::etcd::key::{Key, Name};
 use felix_uring_protocol::catalog::etcd::placement::Placer;
-use felix_uring_protocol::catalog::etcd::shard::{min_in_sync, ShardState};
+use felix_uring_protocol::catalog::etcd::shard::{ShardState, min_in_sync};
 use felix_uring_protocol::catalog::etcd::store::Step;
 use felix_uring_protocol::catalog::etcd::values::{ClusterState, Gone, Spec, TenantKeys};
 use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
-use felix_uring_protocol::catalog::queue::{queue_of_spec, WORK_QUEUES};
-use felix_uring_protocol::catalog::Consistency;
+use felix_uring_protocol::catalog::queue::{WORK_QUEUES, queue_of_spec};
 use felix_uring_protocol::ids::{Generation, NodeId, TenantId};
 use felix_uring_server::etcd;
 
 use super::declare::{expect_room, next_use};
-use super::session::{cluster_of, expect_state, refuse_any, Store};
-use super::{queue, tenant, Result};
+use super::session::{Store, cluster_of, expect_state, refuse_any};
+use super::{Result, queue, tenant};
 use crate::exit::{CommandError, Exit};
 
 /// How long brokers get to confirm an earlier removal of the name.
@@ -363,7 +363,7 @@ mod tests {
     use felix_uring_protocol::catalog::etcd::values::{Cluster, Id};
     use felix_uring_server::cluster::{EtcdSpec, LocalEtcd};
     use felix_uring_server::etcd::{Settings, Url};
-    use serde_json::{json, Value};
+    use serde_json::{Value, json};
 
     use super::*;
 

@@ -36,7 +36,9 @@ fn deletion(
         return None;
     }
     let Some(limit) = new.or(default) else {
-        return Some(format!("records may be deleted: without {key} the brokers' default applies, which is not known here"));
+        return Some(format!(
+            "records may be deleted: without {key} the brokers' default applies, which is not known here"
+        ));
     };
     let before = old.or(default).filter(|limit| *limit > 0);
     if limit == 0 || before.is_some_and(|before| before <= limit) {

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use felix_uring_server::admin::AdminClient;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use super::brokers::{behind, has_gone_back, statuses, use_client};
 use super::Result;
+use super::brokers::{behind, has_gone_back, statuses, use_client};
 pub(super) use felix_uring_protocol::catalog::etcd::health::names;
 use felix_uring_protocol::catalog::etcd::key::{Key, Name};
 use felix_uring_protocol::catalog::etcd::member::Trouble;
@@ -25,7 +25,7 @@ use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_server::etcd;
 use felix_uring_server::logging::one_line;
 
-use crate::exit::{output_error, CommandError, Exit};
+use crate::exit::{CommandError, Exit, output_error};
 
 /// Plans made before a command gives up on keys that keep changing.
 const ATTEMPTS: usize = 10;
@@ -319,7 +319,9 @@ impl Store {
                 return Ok(());
             }
         }
-        Err(CommandError::failed("the catalog kept changing, or holds values of a newer release; see `felix-uring cluster status` and try again"))
+        Err(CommandError::failed(
+            "the catalog kept changing, or holds values of a newer release; see `felix-uring cluster status` and try again",
+        ))
     }
 
     /// Replaces the whole catalog in the epoch of `cluster`. `content` runs once all other writers are shut out.
@@ -391,7 +393,10 @@ impl Store {
             match self.load().map(|view| (pending(&view), view)) {
                 Ok((0, view)) => return Ok(view),
                 left if started.elapsed() >= timeout => {
-                    return Err(CommandError::failed(format!("not finished after {timeout_s} s, with {} left; see `felix-uring cluster plan` and `felix-uring cluster status`", left?.0)));
+                    return Err(CommandError::failed(format!(
+                        "not finished after {timeout_s} s, with {} left; see `felix-uring cluster plan` and `felix-uring cluster status`",
+                        left?.0
+                    )));
                 }
                 _ => std::thread::sleep(
                     (started.elapsed() / 2)

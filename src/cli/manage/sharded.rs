@@ -3,13 +3,13 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
+use felix_uring_protocol::catalog::Consistency;
 use felix_uring_protocol::catalog::etcd::key::{Key, Name};
 use felix_uring_protocol::catalog::etcd::shard::{Goal, ShardState};
 use felix_uring_protocol::catalog::etcd::store::Step;
 use felix_uring_protocol::catalog::etcd::values::{Intent, Spec};
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::queue::{group_warning, queue_of_spec};
-use felix_uring_protocol::catalog::Consistency;
 use felix_uring_protocol::ids::{Generation, ShardId};
 
 use super::effects::Effects;
@@ -18,7 +18,7 @@ use super::queue::{released_groups, requirement};
 use super::restore::refuse_restoring;
 use super::retention::{deletions, limits_of};
 use super::session::Plan;
-use super::{removal, Result};
+use super::{Result, removal};
 use crate::catalog::risk;
 use crate::exit::CommandError;
 
@@ -33,11 +33,7 @@ pub(super) type Outdated = OnceCell<BTreeMap<ShardId, Generation>>;
 pub(super) fn default_replicas(view: &View) -> u16 {
     let nodes = view.nodes.values();
     let staying = nodes.filter(|node| node.intent != Intent::Leaving);
-    if staying.count() >= 3 {
-        3
-    } else {
-        1
-    }
+    if staying.count() >= 3 { 3 } else { 1 }
 }
 
 fn describe(spec: &Spec) -> String {

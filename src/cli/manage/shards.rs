@@ -12,9 +12,9 @@ use felix_uring_protocol::ids::NodeId;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::brokers::Admins;
-use super::session::{cluster_of, names, Access};
 use super::Result;
+use super::brokers::Admins;
+use super::session::{Access, cluster_of, names};
 use crate::exit::CommandError;
 use crate::status::table;
 

@@ -15,15 +15,15 @@ use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_server::admin::health::{items, own_problems};
 use felix_uring_server::tls::served::{ClientTrust, ServedCertificate};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use super::brokers::{has_gone_back, text, Admins};
+use super::brokers::{Admins, has_gone_back, text};
 use super::list::describe_dormant;
 use super::moves::{count, describe};
-use super::session::{cluster_of, listing, names, seconds, shard_id, state_of, Access, Store};
+use super::session::{Access, Store, cluster_of, listing, names, seconds, shard_id, state_of};
 use super::shards::registered_cores;
-use super::{client_ports, Result};
-use crate::client_trust::{TrustArgs, FITS_NONE, RENEWAL_PATIENCE};
+use super::{Result, client_ports};
+use crate::client_trust::{FITS_NONE, RENEWAL_PATIENCE, TrustArgs};
 use crate::exit::Exit;
 use crate::status::{await_fresh_reports, table};
 
@@ -302,10 +302,34 @@ impl Status {
             .unwrap_or_else(|| cluster.id.to_string());
         let planner = planner.map_or("none", NodeId::as_str);
         let mut parts = vec![
-            format!("cluster {name}: {}; etcd {} of {} up; planner {planner}", text(&json["cluster"]["state"]), etcd["up"], etcd["endpoints"]),
-            table(&["node", "zone", "state", "leads", "in_sync", "holds", "used_percent", "uptime_s", "version", "cores"], &brokers),
-            table(&["name", "shards", "replicas", "consistency", "pending"], &declared),
-            format!("{total} shards: {open} open, {opening} opening, {leaderless} without a leader; {degraded} with a replica missing; {moving} moving"),
+            format!(
+                "cluster {name}: {}; etcd {} of {} up; planner {planner}",
+                text(&json["cluster"]["state"]),
+                etcd["up"],
+                etcd["endpoints"]
+            ),
+            table(
+                &[
+                    "node",
+                    "zone",
+                    "state",
+                    "leads",
+                    "in_sync",
+                    "holds",
+                    "used_percent",
+                    "uptime_s",
+                    "version",
+                    "cores",
+                ],
+                &brokers,
+            ),
+            table(
+                &["name", "shards", "replicas", "consistency", "pending"],
+                &declared,
+            ),
+            format!(
+                "{total} shards: {open} open, {opening} opening, {leaderless} without a leader; {degraded} with a replica missing; {moving} moving"
+            ),
         ];
         let waits = Vec::from_iter(
             waits

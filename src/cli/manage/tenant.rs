@@ -7,26 +7,26 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use clap::builder::NonEmptyStringValueParser;
-use clap::{value_parser, Args};
+use clap::{Args, value_parser};
 use felix_uring_protocol::catalog::etcd::import::tenant_keys;
 use felix_uring_protocol::catalog::etcd::key::Key;
 use felix_uring_protocol::catalog::etcd::store::{Change, Step};
 use felix_uring_protocol::catalog::etcd::values::{
-    encode, Cluster, ClusterState, PublicKey, TenantKeys, IDENTITY_PROVIDERS, ISSUER_OPTIONS,
-    TENANT_RESTRICTIONS,
+    Cluster, ClusterState, IDENTITY_PROVIDERS, ISSUER_OPTIONS, PublicKey, TENANT_RESTRICTIONS,
+    TenantKeys, encode,
 };
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::policy::{
-    format_time, subject_warning, MAX_QUOTA, MAX_REVOKED_SUBJECTS,
+    MAX_QUOTA, MAX_REVOKED_SUBJECTS, format_time, subject_warning,
 };
 use felix_uring_protocol::catalog::trust::KeyUrl;
-use felix_uring_protocol::catalog::{parse_jwks, Quotas, MAX_KEYS_PER_TENANT};
+use felix_uring_protocol::catalog::{MAX_KEYS_PER_TENANT, Quotas, parse_jwks};
 use felix_uring_protocol::ids::TenantId;
 
 use super::brokers::Admins;
 use super::effects::{Clock, Effects};
-use super::session::{cluster_of, expect_state, names, refuse_any, size_up_to, Consent, Plan};
-use super::{access, Result};
+use super::session::{Consent, Plan, cluster_of, expect_state, names, refuse_any, size_up_to};
+use super::{Result, access};
 use crate::exit::{CommandError, Exit};
 
 /// Of a tenant's value, well below what etcd takes in one request.

@@ -6,20 +6,20 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 
+use felix_uring_protocol::catalog::Consistency;
 use felix_uring_protocol::catalog::etcd::dormant::Kept;
 use felix_uring_protocol::catalog::etcd::key::{Key, Name};
 use felix_uring_protocol::catalog::etcd::shard::{Replica, ShardState};
 use felix_uring_protocol::catalog::etcd::store::{Change, Step};
 use felix_uring_protocol::catalog::etcd::values::{ClusterState, Gone, Id};
 use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::Consistency;
 use felix_uring_protocol::ids::{Generation, ShardId};
 
 use super::brokers::Logs;
-use super::declare::{expect_room, Subject};
+use super::declare::{Subject, expect_room};
 use super::removal::Remove;
-use super::session::{cluster_of, expect_state, refuse_any, Plan, Store};
-use super::{tenant, Result};
+use super::session::{Plan, Store, cluster_of, expect_state, refuse_any};
+use super::{Result, tenant};
 use crate::exit::{CommandError, Exit};
 
 /// The id of no data directory. A shard whose leader has it waits for `promote`.
@@ -90,7 +90,9 @@ pub(super) fn run(args: &Remove, out: &mut dyn Write) -> Result<()> {
 }
 
 fn too_late() -> CommandError {
-    CommandError::usage("there is no such removal, or its grace period has ended; `felix-uring cluster list` shows those that can be undone")
+    CommandError::usage(
+        "there is no such removal, or its grace period has ended; `felix-uring cluster list` shows those that can be undone",
+    )
 }
 
 impl Undo<'_> {

@@ -12,7 +12,7 @@ use felix_uring_protocol::catalog::{Catalog, CatalogFile};
 use felix_uring_server::config::{CatalogSource, PeerArgs};
 
 use super::link::Dialler;
-use super::{now_s, CommandError, Result};
+use super::{CommandError, Result, now_s};
 use crate::manage::restore::EtcdCatalog;
 
 /// Jobs that fail together share one read of the catalog.

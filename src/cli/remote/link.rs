@@ -13,9 +13,9 @@ use felix_uring_protocol::backup::Inquiry;
 use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId, ShardId};
 use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::wire::internal::{
-    decode_body, encode, BackupAnswer, BackupOp, BackupRequest, ErrorCode, Extension, FetchAnswer,
-    FetchForm, FetchRequest, Frame, FrameReader, Hello, Message, ReadEvent, ReplicaLog, ShardRef,
-    Text,
+    BackupAnswer, BackupOp, BackupRequest, ErrorCode, Extension, FetchAnswer, FetchForm,
+    FetchRequest, Frame, FrameReader, Hello, Message, ReadEvent, ReplicaLog, ShardRef, Text,
+    decode_body, encode,
 };
 use felix_uring_server::tls::PeerTls;
 use futures_util::stream::StreamExt;

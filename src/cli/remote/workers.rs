@@ -13,7 +13,7 @@ use crossbeam_channel::RecvTimeoutError;
 use felix_uring_protocol::backup::{Block, ShardRoom};
 use felix_uring_protocol::ids::{NodeId, ShardId};
 
-use super::cluster::{locked, Cluster};
+use super::cluster::{Cluster, locked};
 use super::link::{Greeted, Link};
 use super::progress::ProgressLine;
 use super::{CommandError, Exit, Result};
@@ -285,7 +285,7 @@ impl Pool {
                         self.bytes() - bytes_before,
                     ),
                     Err(RecvTimeoutError::Disconnected) => {
-                        return Ok(results.into_values().collect())
+                        return Ok(results.into_values().collect());
                     }
                 }
             }
@@ -399,7 +399,7 @@ impl Worker<'_> {
                     if began.elapsed().as_secs() < timeout_s
                         && !self.pool.has_failed.load(Relaxed) => {}
                 Err(Fault::Transient(error) | Fault::Fatal(error)) => {
-                    return Err(CommandError::new(error.exit, format!("{shard}: {error}")))
+                    return Err(CommandError::new(error.exit, format!("{shard}: {error}")));
                 }
             }
             self.links.clear();

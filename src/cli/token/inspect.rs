@@ -8,17 +8,17 @@ use clap::Args;
 use felix_uring_protocol::auth::jwt::Jwt;
 use felix_uring_protocol::auth::key_ring::KeyRing;
 use felix_uring_protocol::auth::{
-    claim, is_unverified, source_for, AuthError, Credential, Denial, Grant, Verified, Verifier,
-    AUDIENCE, ISSUER,
+    AUDIENCE, AuthError, Credential, Denial, Grant, ISSUER, Verified, Verifier, claim,
+    is_unverified, source_for,
 };
 use felix_uring_protocol::catalog::policy::format_time;
 use felix_uring_protocol::catalog::trust::KeySource;
 use felix_uring_protocol::catalog::{Catalog, CatalogFile};
 use felix_uring_server::config::EtcdArgs;
 use felix_uring_server::logging::one_line;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use crate::exit::{output_error, CommandError, Exit};
+use crate::exit::{CommandError, Exit, output_error};
 use crate::manage::restore::EtcdCatalog;
 
 pub(super) const HELP: &str = "Examples:\n  \

@@ -14,7 +14,7 @@ use clap::Args;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_server::config::PeerArgs;
 
-use super::exit::{output_error, CommandError, Exit};
+use super::exit::{CommandError, Exit, output_error};
 use super::manage::seconds;
 use super::remote::cluster::Cluster;
 use super::remote::selection::Selection;

@@ -6,7 +6,7 @@ use felix_uring_engine::event_loop::log_kind;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_protocol::machines::replication::types::{is_main, log_word, logs_of};
 use felix_uring_protocol::wire::internal::ReplicaLog;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use super::comparison::{Aspect, Comparison, Finding};
 use crate::exit::Exit;
@@ -315,7 +315,9 @@ impl Report {
             count => format!("; {count} more were already trimmed on a replica"),
         };
         let (records, bytes, seconds) = (self.sum(|it| it.records), size(self.bytes), self.seconds);
-        format!("compared {records} records ({bytes} read) in {seconds:.1} s{trimmed}\nshards: {counts}")
+        format!(
+            "compared {records} records ({bytes} read) in {seconds:.1} s{trimmed}\nshards: {counts}"
+        )
     }
 }
 

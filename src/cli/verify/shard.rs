@@ -16,9 +16,9 @@ use felix_uring_protocol::wire::internal::{FetchAnswer, FetchForm, ReplicaLog};
 use super::comparison::{Comparison, Stalled};
 use super::report::ShardReport;
 use crate::exit::{CommandError, Exit};
-use crate::remote::cluster::{locked, Cluster};
+use crate::remote::cluster::{Cluster, locked};
 use crate::remote::link::LogAt;
-use crate::remote::workers::{Fault, Worker, RETRY_PAUSE};
+use crate::remote::workers::{Fault, RETRY_PAUSE, Worker};
 
 /// The wait for a broker that has used up the timeout once, so that it does not cost a timeout for each of its logs.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);

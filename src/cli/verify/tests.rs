@@ -137,9 +137,11 @@ fn only_an_open_leader_of_the_catalogs_generation_says_where_the_log_ends() {
         let mut leader = FetchAnswer::default();
         (leader.generation, leader.matched) = (Generation(generation), matched);
         let answers = [(node(0), leader), (node(1), answer("ab", &(0..0), 0))];
-        assert!(Comparison::new(false)
-            .on_answers(&node(0), Generation(0), answers.into())
-            .is_err());
+        assert!(
+            Comparison::new(false)
+                .on_answers(&node(0), Generation(0), answers.into())
+                .is_err()
+        );
     }
 }
 

@@ -5,7 +5,7 @@
 use std::ops::Range;
 
 pub use felix_uring_protocol::machines::repair::{
-    judge_end, placeholders, same_below, EndVerdict, Role, Step, Supply,
+    EndVerdict, Role, Step, Supply, judge_end, placeholders, same_below,
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,7 +17,7 @@ use super::links::{FetchResult, Fetcher, NoAnswer};
 use super::logs::StreamRequest;
 use super::repair::Input;
 use super::replication::LinkState;
-use super::{backup, logs, EventLoop};
+use super::{EventLoop, backup, logs};
 use crate::event_loop::internal_fault::internal_fault;
 
 impl<H: Host> EventLoop<H> {
@@ -281,7 +281,7 @@ impl<H: Host> EventLoop<H> {
             }
             Work::ReplicateAll(shared) => return self.follower.handle_shared(cx, ticket, *shared),
             Work::Backup(request) => {
-                return self.backups.handle_request(cx, ticket, &shard, &request)
+                return self.backups.handle_request(cx, ticket, &shard, &request);
             }
             Work::Fetch(request) => return self.handle_fetch(ticket, shard, &request),
             Work::Fence => return self.handle_fence(ticket, &shard, generation),

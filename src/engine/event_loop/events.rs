@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use felix_uring_protocol::tls_refusal::TlsRefusal;
 
+use super::EventLoop;
 use super::clients::Router;
 use super::context::CoreMessage;
-use super::EventLoop;
-use crate::event_loop::host::{Host, Mesh, CLIENT_ENDPOINT};
+use crate::event_loop::host::{CLIENT_ENDPOINT, Host, Mesh};
 use crate::metrics::{CloseReason as ClosedBy, HandshakeFault, Label};
 use crate::throttle::Throttle;
 use crate::transport::{CloseReason, ConnId, EndpointId, PumpEvent, Refuser, Side, StreamId};

@@ -6,19 +6,19 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::backup::{encode_batch, BLOCK_BYTES, BLOCK_RECORDS};
+use felix_uring_protocol::backup::{BLOCK_BYTES, BLOCK_RECORDS, encode_batch};
 use felix_uring_protocol::ids::{Generation, ShardId};
 use felix_uring_protocol::machines::digest::Digester;
+use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use felix_uring_protocol::machines::replication::history::trusted_commit;
 use felix_uring_protocol::machines::replication::leader::OpeningPhase;
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use felix_uring_protocol::wire::internal::{FetchAnswer, FetchForm, FetchRequest};
 use storage_uring::{LogRef, ReadError};
 
-use super::context::{clip, log_name, Failure, Fetch, ReadResult, Reader, Response, Ticket};
+use super::EventLoop;
+use super::context::{Failure, Fetch, ReadResult, Reader, Response, Ticket, clip, log_name};
 use super::host::{Host, Storage};
 use super::replication::{held_log, log_kind, state_of};
-use super::EventLoop;
 
 /// The payload bytes that are hashed in one turn of the loop.
 const DIGEST_READ_BYTES: usize = 128 << 10;
@@ -59,7 +59,7 @@ impl<H: Host> EventLoop<H> {
                 self.reopen_for_leader(&key, log, request.shard.generation)
             }
             (FetchForm::AcceptLoss, Some(log)) => {
-                return self.accept_loss(ticket, key, log, request.from..request.end)
+                return self.accept_loss(ticket, key, log, request.from..request.end);
             }
             (FetchForm::NextLoss | FetchForm::AcceptLoss, _) => {
                 let answer = self.next_loss(&key, log, request.from).map(|lost| {
@@ -180,7 +180,7 @@ impl<H: Host> EventLoop<H> {
             },
             Err(ReadError::Trimmed { .. }) => {}
             Err(ReadError::Overloaded) => {
-                return self.cx.reply(fetch.ticket, Err(Failure::NotReady))
+                return self.cx.reply(fetch.ticket, Err(Failure::NotReady));
             }
             // A read returns the good records before a bad one, so it fails only for its first.
             Err(_) => {

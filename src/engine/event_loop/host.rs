@@ -14,13 +14,13 @@ use felix_uring_protocol::machines::cache::{
     CacheLog, CompactionLimits, CompactionStep, Served, Staged,
 };
 use felix_uring_protocol::machines::group::{GroupAction, Restored};
+use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use felix_uring_protocol::machines::replication::follower::{
     FollowerAction, FollowerLog, FollowerRequest,
 };
 use felix_uring_protocol::machines::replication::leader::{
     Answered, ShardEvent, ShardLeader, ShardSpec,
 };
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use felix_uring_protocol::machines::stream::IndexLimits;
 use felix_uring_protocol::machines::subscription::SubscriptionLimits;
 use rustls::pki_types::CertificateDer;

@@ -6,10 +6,10 @@ use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::wire::client::messages::ShardInspection;
 
-use super::context::{log_name, Inspection};
+use super::EventLoop;
+use super::context::{Inspection, log_name};
 use super::host::{Host, Storage};
 use super::replication::log_kind;
-use super::EventLoop;
 
 impl<H: Host> EventLoop<H> {
     pub(super) fn inspect(&self, shard: &Arc<ShardId>, inspection: &mut Inspection) {

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use felix_uring_protocol::machines::client_session::Isolation;
 
-use super::host::Host;
 use super::EventLoop;
+use super::host::Host;
 
 /// The hold on readiness.
 const HOLD: &str = "isolation";

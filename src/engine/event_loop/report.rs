@@ -6,10 +6,10 @@ mod tally;
 use std::sync::Arc;
 
 use felix_uring_protocol::ids::ShardId;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use super::context::{shard_of, Slice};
 use super::EventLoop;
+use super::context::{Slice, shard_of};
 use crate::event_loop::host::{Host, Network, Storage};
 use crate::shared::space::{Holder, ShortDisk};
 use crate::shared::{CoreSnapshot, HeldSnapshot, ShardFailure, StorageSnapshot};
@@ -18,8 +18,7 @@ use tally::Tally;
 /// Shards listed in a status report; the rest is in the metrics.
 const MAX_LISTED_SHARDS: usize = 256;
 
-const DAMAGE_REMEDY: &str =
-    "it is repaired from the shard's other replicas, so start them all; if it stays closed on the leader, make \
+const DAMAGE_REMEDY: &str = "it is repaired from the shard's other replicas, so start them all; if it stays closed on the leader, make \
     a broker with a whole replica the leader. Without a replica, stop this broker and restore a backup, or give up \
     what is lost: `felix-uring log accept-loss DIR --dry-run`";
 
@@ -268,7 +267,7 @@ impl<H: Host> EventLoop<H> {
         }
     }
 
-    fn damage_failures(&self) -> impl Iterator<Item = ShardFailure> {
+    fn damage_failures(&self) -> impl Iterator<Item = ShardFailure> + use<H> {
         let damaged = self.cx.storage.damaged_logs().into_iter();
         let known = damaged
             .take(MAX_LISTED_SHARDS)

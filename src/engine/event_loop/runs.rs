@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use super::EventLoop;
 use super::context::{
     BatchWaiter, ClientBatch, Entry, Failure, Request, Run, RunReply, StoredBatch, Ticket, Waiter,
     Work,
@@ -15,7 +16,6 @@ use super::groups::Backlog;
 use super::host::Host;
 use super::internal_fault::internal_fault;
 use super::peers::EndedPeerEntry;
-use super::EventLoop;
 
 /// The batches that one reply has ended, by what becomes of them. Empty between replies.
 #[derive(Default)]

@@ -1,8 +1,8 @@
 //! Answers the writes that wait for a stalled disk once their shard has another leader.
 
+use super::EventLoop;
 use super::context::{Failure, Writer};
 use super::host::Host;
-use super::EventLoop;
 
 impl<H: Host> EventLoop<H> {
     /// Call it after each catalog. The completions would give the same answers, but may never come, and clients turn to

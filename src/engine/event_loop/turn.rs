@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::context::{of_public, Control, CoreMessage, Slice, Ticket, Timer};
+use super::context::{Control, CoreMessage, Slice, Ticket, Timer, of_public};
 use super::links::Fetcher;
 use crate::event_loop::host::{Host, Mesh, Network, Storage};
 use crate::event_loop::internal_fault::internal_fault;

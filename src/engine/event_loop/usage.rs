@@ -10,10 +10,10 @@ use storage_uring::LogRef;
 use crate::event_loop::host::{Host, Storage};
 use crate::shared::usage::Sample;
 
+use super::EventLoop;
 use super::caches::Caches;
 use super::context::{Context, Slice};
 use super::logs::Logs;
-use super::EventLoop;
 
 /// Sweeps between two sums of the stored bytes while no quota depends on them.
 const SWEEPS_BETWEEN_WEIGHINGS: u32 = 4;

@@ -8,12 +8,12 @@ use std::fmt::Write;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::ids::{ShardId, ESCAPED};
+use felix_uring_protocol::ids::{ESCAPED, ShardId};
 use felix_uring_protocol::machines::group::names::{GroupNames, Sighting};
 use percent_encoding::utf8_percent_encode;
 
-use super::state::lock;
 use super::SharedState;
+use super::state::lock;
 
 /// Between two reports of a core's groups, and between two lists that a broker sends to the others. After a group's first
 /// poll, both come in the next round of housekeeping.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use felix_uring_protocol::auth::Grant;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use serde::{Serialize, Serializer};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 /// Followers, and groups, in one answer; the worst come first.
 pub(crate) const MAX_ROWS: usize = 20_000;
@@ -45,7 +45,7 @@ pub struct FollowerLag {
 }
 
 impl FollowerLag {
-    pub fn rank(&self) -> impl Ord {
+    pub fn rank(&self) -> impl Ord + use<> {
         (self.state, Reverse(self.lag_records))
     }
 }

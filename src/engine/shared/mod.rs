@@ -28,5 +28,5 @@ pub use snapshot::{
 pub use state::catch_up::CatchUpVerdict;
 pub(crate) use state::catch_up::{Obstacle, PeerBacklog};
 pub(crate) use state::pools::CountedPool;
-pub use state::{DiskLayout, NodeInfo, Readiness, SharedState, LIVE_SILENCE};
+pub use state::{DiskLayout, LIVE_SILENCE, NodeInfo, Readiness, SharedState};
 pub use writers::WriterCount;

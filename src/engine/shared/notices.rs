@@ -44,7 +44,7 @@ impl Notices {
         }
     }
 
-    pub fn poll_take(&self, cx: &Context<'_>) -> Poll<impl Iterator<Item = Notice>> {
+    pub fn poll_take(&self, cx: &Context<'_>) -> Poll<impl Iterator<Item = Notice> + use<>> {
         let mut queue = lock(&self.0);
         if queue.newest.is_empty() {
             queue.reader = Some(cx.waker().clone());

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::{
-    describe_changes, Catalog, CorePins, RouteBuilder, RouteTable,
+    Catalog, CorePins, RouteBuilder, RouteTable, describe_changes,
 };
 use felix_uring_protocol::ids::NodeId;
 

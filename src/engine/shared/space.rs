@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use felix_uring_protocol::ids::ShardId;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 use storage_uring::Shortage;
 
 /// How many streams `/status` and the answer to a trim name.

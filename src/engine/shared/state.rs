@@ -16,7 +16,7 @@ use felix_uring_protocol::catalog::etcd::key::Key;
 use felix_uring_protocol::catalog::etcd::planner::HeldBack;
 use felix_uring_protocol::catalog::guard::{PeerDirectories, Progress};
 use felix_uring_protocol::ids::{Generation, ShardId};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use super::inquiries::Inquiries;
 use super::lag::{CoreSizes, FollowerLag, Inquiry, LagInquiry};
@@ -423,8 +423,12 @@ impl SharedState {
     /// What an operator does about a stalled disk.
     pub fn stall_remedy(&self) -> &'static str {
         match lock(&self.member).is_some() {
-            true => "check the device; in-sync replicas on working disks take over its shards, and it gets none until it writes again",
-            false => "check the device; with a catalog file its shards wait until it writes again, or until you stop this broker and name other leaders",
+            true => {
+                "check the device; in-sync replicas on working disks take over its shards, and it gets none until it writes again"
+            }
+            false => {
+                "check the device; with a catalog file its shards wait until it writes again, or until you stop this broker and name other leaders"
+            }
         }
     }
 

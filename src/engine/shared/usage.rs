@@ -8,9 +8,9 @@ use std::time::Instant;
 
 use felix_uring_protocol::catalog::Quotas;
 use felix_uring_protocol::ids::{ShardId, TenantId};
-use felix_uring_protocol::machines::quota::{Direction, Ledger, Totals, Use};
 use felix_uring_protocol::machines::MonoTime;
-use serde_json::{json, Value};
+use felix_uring_protocol::machines::quota::{Direction, Ledger, Totals, Use};
+use serde_json::{Value, json};
 
 use super::lag::Inquiry;
 use super::state::lock;

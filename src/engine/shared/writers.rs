@@ -4,8 +4,8 @@
 //! workload, so writes wait for each other only while there are many. A core sees too few of them to tell, so all cores
 //! count together, and brokers that forward for many clients say so in their runs.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
 /// Connections are counted in periods of this length. A burst is noticed at once, and its end within two periods.

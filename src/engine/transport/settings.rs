@@ -9,8 +9,8 @@ use std::time::Duration;
 use felix_uring_protocol::limits::{LOSS_PACKET_THRESHOLD, LOSS_TIME_THRESHOLD};
 use quinn_proto::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig};
 
-use super::close_gate::Gated;
 use super::TransportSettings;
+use super::close_gate::Gated;
 
 /// Longest ClientHello we wait for; a post-quantum key share makes about 1.7 kB.
 pub const MAX_HELLO_BYTES: usize = 16 * 1024;

@@ -33,7 +33,9 @@ impl Denial {
         match self {
             Self::Token(error) => error.client_text(),
             Self::UnknownKey | Self::FetchingKey => AuthError::BadSignature.client_text(),
-            Self::MissingClaim => "the token lacks exp or a subject, names an unverified e-mail address, or is a logout token",
+            Self::MissingClaim => {
+                "the token lacks exp or a subject, names an unverified e-mail address, or is a logout token"
+            }
             Self::NoRule => "no rule of the tenant names the token's subject or one of its groups",
             Self::RulesChanged => "the tenant's rules have taken a permission away; connect again",
             Self::KeyRemoved => "the key that signed the token was removed; get a new token",

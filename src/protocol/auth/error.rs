@@ -56,11 +56,12 @@ impl AuthError {
     pub fn client_text(self) -> &'static str {
         match self {
             Self::TooLong => "the token is longer than 16 KiB: use fewer permissions, or wildcards",
-Self::Malformed
-            | Self::WrongAlgorithm
-            | Self::UnknownTenant
-            | Self::BadSignature => "the token does not verify",
-            Self::BadClaims => "a claim of the token is missing or has the wrong type: aud must be one string, not a list, and times whole numbers",
+            Self::Malformed | Self::WrongAlgorithm | Self::UnknownTenant | Self::BadSignature => {
+                "the token does not verify"
+            }
+            Self::BadClaims => {
+                "a claim of the token is missing or has the wrong type: aud must be one string, not a list, and times whole numbers"
+            }
             Self::WrongIssuer => "the token is from another issuer",
             Self::WrongAudience => "the token is for another audience",
             Self::WrongTenant => "the token is for another tenant",

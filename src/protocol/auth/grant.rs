@@ -2,8 +2,8 @@
 
 use crate::ids::TenantId;
 
-use super::error::AuthError;
 use super::LEEWAY_S;
+use super::error::AuthError;
 use crate::permission::{Action, Permission, TRIM_PREFIX};
 
 /// What an operation touches.

@@ -1,14 +1,14 @@
 //! The parts of a compact JWT, and the keys of a fetched JSON Web Key Set that can verify one.
 
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::AuthError;
-use crate::catalog::jwk::{algorithm, Material};
 use crate::catalog::TenantKey;
+use crate::catalog::jwk::{Material, algorithm};
 use crate::limits::MAX_CREDENTIAL_BYTES;
 
 /// Nothing else is read of it, least of all a key or its address.

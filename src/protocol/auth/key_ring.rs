@@ -12,8 +12,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::jwt::Key;
-use crate::catalog::trust::KeySource;
 use crate::catalog::Catalog;
+use crate::catalog::trust::KeySource;
 
 /// How long a fetch may take, discovery included.
 pub const FETCH_TIMEOUT: Duration = Duration::from_secs(5);

@@ -37,14 +37,14 @@ pub use credential::Credential;
 pub use denial::Denial;
 pub use error::AuthError;
 pub use grant::{Grant, Resource};
-pub use mint::{mint, MintError, MintRequest, SigningKey};
+pub use mint::{MintError, MintRequest, SigningKey, mint};
 #[doc(hidden)]
 pub use refusals::Refused;
 pub use verify::{Verifier, VerifierStats};
 #[doc(hidden)]
 pub use {
     oidc::{claim, is_unverified},
-    tenant::{source_for, Issue},
+    tenant::{Issue, source_for},
     verify::Verified,
 };
 

@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use super::jwt::{Jwt, Key};
 use super::key_ring::KeyRing;
-use super::{oidc, Action, AuthError, Denial, Grant, Resource, Verified, AUDIENCE, ISSUER};
+use super::{AUDIENCE, Action, AuthError, Denial, Grant, ISSUER, Resource, Verified, oidc};
 use crate::catalog::issuer_options::TrustOptions;
 use crate::catalog::jwk::algorithm;
 use crate::catalog::trust::{Issuer, KeySource, Trust};

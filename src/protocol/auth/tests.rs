@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base64::prelude::{Engine, BASE64_URL_SAFE_NO_PAD as BASE64};
-use serde_json::{json, Value};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
+use serde_json::{Value, json};
 
 use super::key_ring::{Fetched, KeyRing};
 use super::{AuthError, Denial, SigningKey, Verifier};
 use crate::catalog::trust::KeySource;
-use crate::catalog::{describe_changes, parse_catalog, Catalog};
+use crate::catalog::{Catalog, describe_changes, parse_catalog};
 
 const URL: &str = "https://login.invalid";
 const TENANT: &str = "[[tenant]]\nid = 't'\n[[tenant.issuer]]\nurl = 'https://login.invalid'\naudience = 'felix'\n\

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::LEEWAY_S;
 use super::denial::Denial;
 use super::error::AuthError;
 use super::grant::Grant;
@@ -10,7 +11,6 @@ use super::key_ring::KeyRing;
 use super::refusals::RefusalLog;
 use super::remembered::Remembered;
 use super::tenant::{Issue, TenantAccess};
-use super::LEEWAY_S;
 use crate::catalog::{Catalog, NameMap, Tenant};
 use crate::ids::TenantId;
 

@@ -3,8 +3,8 @@
 use bytes::{BufMut, Bytes};
 use storage_uring::ReadBatch;
 
-use super::{digest, FormatError};
-use crate::machines::stream::{marks_of, Label};
+use super::{FormatError, digest};
+use crate::machines::stream::{Label, marks_of};
 use crate::wire::internal::{Marks, Payloads};
 
 /// The payload bytes that a broker reads for one block, unless the first record is larger.

@@ -8,7 +8,7 @@ use storage_uring::format::record::RECORD_HEADER_BYTES;
 use super::Block;
 use crate::machines::cache::record::{CounterRecord, ValueRecord};
 use crate::wire::internal::ReplicaLog;
-use crate::wire::routing::{fnv1a, FNV_OFFSET};
+use crate::wire::routing::{FNV_OFFSET, fnv1a};
 
 /// A label's role and time, or the version that a cache's record gains.
 const LABEL_BYTES: usize = 10;

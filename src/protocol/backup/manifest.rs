@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{digest, DataFile, FormatError, VERSION};
+use super::{DataFile, FormatError, VERSION, digest};
 use crate::catalog::etcd::key::Name;
 use crate::catalog::etcd::view::{Snapshot, View};
 use crate::ids::ShardId;

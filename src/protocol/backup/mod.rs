@@ -13,15 +13,15 @@ mod renumber;
 #[cfg(test)]
 mod tests;
 
-pub use block::{encode_batch, Block, BLOCK_BYTES, BLOCK_RECORDS};
+pub use block::{BLOCK_BYTES, BLOCK_RECORDS, Block, encode_batch};
 pub use data_file::{DataFile, FileReader, FileWriter};
 pub use footprint::{Footprint, FootprintMeter};
 pub use inquiry::{
-    access_digest, full_access_digest, BrokerFacts, CatalogDigests, Inquiry, ShardRoom,
+    BrokerFacts, CatalogDigests, Inquiry, ShardRoom, access_digest, full_access_digest,
 };
-pub use manifest::{log_directory, totals, Gap, Manifest, Notes, SavedLog, SavedShard};
+pub use manifest::{Gap, Manifest, Notes, SavedLog, SavedShard, log_directory, totals};
 pub use pins::{Pins, UNPINNED};
-pub use rebase::{rebase_groups, TimeLimit};
+pub use rebase::{TimeLimit, rebase_groups};
 pub use renumber::{
     is_first_offset, is_unused_log, last_of_use, renumber, start_after_deletion, start_of_next_use,
     start_of_restore, start_of_use,

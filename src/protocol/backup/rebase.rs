@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::{Block, SavedLog};
 use crate::ids::Generation;
 use crate::machines::cache::record::ValueRecord;
-use crate::machines::group::entry::{of_dead_key, of_position_value, DeadEntry, KnownEnds};
+use crate::machines::group::entry::{DeadEntry, KnownEnds, of_dead_key, of_position_value};
 use crate::machines::group::progress::Progress;
 use crate::machines::stream::copy_of_trimmed_state;
 use crate::wire::internal::ReplicaLog;

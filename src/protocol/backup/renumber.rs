@@ -8,9 +8,9 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::Block;
-use crate::catalog::etcd::removal::{MAX_FIRST_OFFSET, OFFSETS_PER_USE, OFFSET_STEP};
-use crate::machines::cache::record::{copied_version, copy_of, ValueRecord};
-use crate::machines::group::entry::{dead_key, of_dead_key, of_position_value, KnownEnds};
+use crate::catalog::etcd::removal::{MAX_FIRST_OFFSET, OFFSET_STEP, OFFSETS_PER_USE};
+use crate::machines::cache::record::{ValueRecord, copied_version, copy_of};
+use crate::machines::group::entry::{KnownEnds, dead_key, of_dead_key, of_position_value};
 use crate::machines::group::progress::Progress;
 use crate::machines::stream::shifted_copy;
 use crate::wire::internal::ReplicaLog;

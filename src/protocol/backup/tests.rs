@@ -2,13 +2,13 @@ use bytes::{BufMut, Bytes};
 
 use super::*;
 use crate::ids::Generation;
-use crate::machines::cache::record::ValueRecord;
-use crate::machines::group::entry::{dead_key, position_value, DeadEntry};
-use crate::machines::group::progress::Progress;
-use crate::machines::stream::{CommitRecord, Label, COPY_MARK};
 use crate::machines::MonoTime;
-use crate::wire::client::messages::StateChange;
+use crate::machines::cache::record::ValueRecord;
+use crate::machines::group::entry::{DeadEntry, dead_key, position_value};
+use crate::machines::group::progress::Progress;
+use crate::machines::stream::{COPY_MARK, CommitRecord, Label};
 use crate::wire::client::Blob;
+use crate::wire::client::messages::StateChange;
 use crate::wire::internal::{Mark, ReplicaLog};
 
 /// Each record's time is its index.

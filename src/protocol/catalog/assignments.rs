@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use crate::ids::{Generation, Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
 
-use super::declared::{choice, title_of, Declared, MAX_GENERATION, MAX_REPLICAS, MAX_SHARDS};
+use super::NameMap;
+use super::declared::{Declared, MAX_GENERATION, MAX_REPLICAS, MAX_SHARDS, choice, title_of};
 use super::document::Document;
 use super::fault::Faults;
 use super::model::{Assignment, Consistency, NodeIdx, NodeInfo, ShardedSpec};
 use super::names::named;
 use super::placement::{node_hash, rank, shard_hash};
 use super::section::{Located, Section};
-use super::NameMap;
 
 /// The nodes that an `[[assignment]]` names: the leader first, then followers if they were named.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use super::model::{Assignment, Catalog, ShardedSpec, Tenant, TenantKey};
-use super::policy::{format_time, TenantPolicy};
+use super::policy::{TenantPolicy, format_time};
 use super::queue::queue_of;
 
 /// Returns one line for each difference. Tenants' keys and policies come first, as only the first lines are logged.

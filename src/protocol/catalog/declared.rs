@@ -9,7 +9,7 @@ use crate::wire::routing::Routing;
 use super::fault::Faults;
 use super::model::{Assignment, Consistency, ShardedSpec, StreamRetention};
 use super::names::plain;
-use super::queue::{read_queue, QueueSettings};
+use super::queue::{QueueSettings, read_queue};
 use super::section::{Located, Section};
 
 /// Most shards of one stream or cache.

@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use base64::prelude::{Engine, BASE64_URL_SAFE_NO_PAD};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::etcd::later_fields::ISSUER_OPTIONS;
 use super::etcd::values::TenantKeys;
 use super::jwk::Material;
-use super::trust::{changed_lines, exact, Issuer, KeySource, Trust};
+use super::trust::{Issuer, KeySource, Trust, changed_lines, exact};
 use super::{Catalog, Faults, Section};
 
 const MAX_LISTED_KEYS: usize = 32;

@@ -1,16 +1,12 @@
 //! One JSON Web Key that can verify tokens, from a fetched key set or from the catalog.
 
-use base64::prelude::{Engine, BASE64_URL_SAFE_NO_PAD};
-use ring::digest::{digest, SHA256};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
 /// RFC 9864 gives EdDSA on this curve a second name.
 pub(crate) fn algorithm(name: &str) -> &str {
-    if name == "Ed25519" {
-        "EdDSA"
-    } else {
-        name
-    }
+    if name == "Ed25519" { "EdDSA" } else { name }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

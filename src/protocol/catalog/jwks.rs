@@ -1,7 +1,7 @@
 //! Public keys of a tenant from a JSON Web Key Set.
 
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::Deserialize;
 
 use super::model::TenantKey;

@@ -33,9 +33,9 @@ mod watch;
 pub use crate::hash::{NameHasher, NameMap, NameSet};
 pub use changes::describe_changes;
 pub use draft::{CatalogDraft, DraftAssignment, DraftKey, DraftNode, DraftSharded, DraftTenant};
-pub use fault::{nearest, CatalogError, CatalogErrors, Faults, MAX_ERRORS, MORE_ERRORS};
+pub use fault::{CatalogError, CatalogErrors, Faults, MAX_ERRORS, MORE_ERRORS, nearest};
 pub use floor::check_accepted;
-pub use jwks::{parse_jwks, JwksError};
+pub use jwks::{JwksError, parse_jwks};
 pub use model::{
     Assignment, Catalog, Consistency, HostPort, HostPortError, NodeIdx, NodeInfo, ShardedSpec,
     StreamRetention, Tenant, TenantKey,

@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::NameMap;
 use super::assignments::ByHandMap;
 use super::etcd::view::View;
 use super::fault::CatalogError;
 use super::issuer_options::TrustOptions;
 use super::policy::TenantPolicy;
 use super::queue::Queues;
-use super::NameMap;
 use crate::ids::{Generation, Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
 use crate::wire::routing::Routing;
 

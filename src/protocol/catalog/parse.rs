@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use crate::ids::{Generation, NameError, NodeId, ShardKind, TenantId};
 
+use super::NameMap;
 use super::assignments::{place, read_assignments};
-use super::declared::{read_sharded, Declared, MAX_GENERATION};
-use super::document::{parse, Document};
+use super::declared::{Declared, MAX_GENERATION, read_sharded};
+use super::document::{Document, parse};
 use super::etcd::import::WrittenKeys;
 use super::etcd::key::Name;
 use super::fault::{CatalogErrors, Faults};
@@ -16,11 +17,10 @@ use super::issuer_options::{KeyFiles, TrustOptions};
 use super::jwks::{decode_x, parse_jwks};
 use super::model::{Catalog, HostPort, NodeIdx, NodeInfo, Tenant, TenantKey};
 use super::names::{named, plain};
-use super::policy::{read_policy, TenantPolicy};
+use super::policy::{TenantPolicy, read_policy};
 use super::queue::Queues;
 use super::section::{Located, Section};
 use super::trust::read_trust;
-use super::NameMap;
 
 /// The maximum number of nodes in a cluster.
 pub(super) const MAX_NODES: usize = 1024;

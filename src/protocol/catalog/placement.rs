@@ -5,7 +5,7 @@
 //! changing it moves every shard.
 
 use crate::ids::{CoreId, NodeId, ShardId, ShardKind};
-use crate::wire::routing::{fnv1a, key_hash, mix, FNV_OFFSET};
+use crate::wire::routing::{FNV_OFFSET, fnv1a, key_hash, mix};
 
 use super::model::NodeIdx;
 

@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use super::NameMap;
 use super::etcd::key::{Key, Name};
 use super::etcd::store::Revision;
 use super::etcd::view::View;
 use super::queue::queue_of;
 use super::routes::{Entry, RouteTable, ShardRoute, StreamRoute};
-use super::NameMap;
-use super::{Catalog, NodeIdx, ShardedSpec, MAX_SHARDS};
+use super::{Catalog, MAX_SHARDS, NodeIdx, ShardedSpec};
 use crate::ids::{CoreId, NodeId, ShardId};
 
 type Pins = BTreeMap<Name, Vec<Option<u16>>>;

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 
 use std::ops::RangeInclusive;
 
-use toml::de::{DeTable, DeValue};
 use toml::Spanned;
+use toml::de::{DeTable, DeValue};
 
-use super::fault::{nearest, Faults};
+use super::fault::{Faults, nearest};
 
 /// A value and the line it stands on.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -46,8 +46,7 @@ fn shape_fault(before: &Layout, spec: &ShardedSpec) -> Option<Fault> {
     let old = before.names.get(&title)?;
     let (had, has) = (old.shards.len(), spec.assignments.len());
     if had != has {
-        let remedy =
-            "keep the number: records would be looked for in other shards than they are in; \
+        let remedy = "keep the number: records would be looked for in other shards than they are in; \
                       declare a new name instead";
         return Some((
             format!("{title} had {had} shards and now has {has}"),

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::declared::choice;
 use super::fault::Faults;
-use super::issuer_options::{read_options, KeyFiles, TrustOptions};
+use super::issuer_options::{KeyFiles, TrustOptions, read_options};
 use super::section::{Located, Section};
 use crate::permission::Right;
 

@@ -11,9 +11,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::MonoTime;
 use super::shares::{Cap, Pool, Tenant};
 use super::window::{Start, Window};
-use super::MonoTime;
 use crate::catalog::NameMap;
 use crate::ids::{NodeId, ShardId};
 

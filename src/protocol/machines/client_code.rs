@@ -5,7 +5,7 @@
 
 use super::forward::ForwardOp;
 use super::outcome::{IndeterminateCause, NotSentCause, PeerCode, Refused, UnknownCause};
-use super::ownership::{RouteRefusal, Serving, INVALID_CREDENTIAL};
+use super::ownership::{INVALID_CREDENTIAL, RouteRefusal, Serving};
 use crate::wire::client::messages::RefusedReason;
 use crate::wire::client::{ErrorCode, Refusal, RetryClass};
 
@@ -205,8 +205,8 @@ pub fn of_refused_batch(reason: &RefusedReason) -> Refusal {
 mod tests {
     use super::*;
     use crate::ids::{Generation, NodeId};
-    use crate::machines::outcome::{PeerError, Target};
     use crate::machines::MonoTime;
+    use crate::machines::outcome::{PeerError, Target};
 
     fn summary(refusal: &Refusal) -> (String, RetryClass, Option<String>) {
         let code = refusal.code.as_ref().map(|c| c.name().to_string());

@@ -12,7 +12,7 @@
 //! * Id 0 is never handed out; the Hello handshake uses it.
 
 use super::outcome::PeerCode;
-use super::{prefetch, MonoTime};
+use super::{MonoTime, prefetch};
 use crate::ids::CorrelationId;
 
 /// The most slots that a table can have. A slot's index is the low 16 bits of a correlation id.

@@ -12,11 +12,11 @@
 
 use std::time::Duration;
 
+use super::MonoTime;
 use super::outcome::{
     ForwardKind, IndeterminateCause, NotLeader, NotSentCause, Outcome, PeerCode, PeerError,
     Refused, SendResult, Target, UnknownCause,
 };
-use super::MonoTime;
 
 /// How long a request waits for a new leader, and how often it is retried meanwhile.
 const FAILOVER_WAIT: Duration = Duration::from_secs(3);

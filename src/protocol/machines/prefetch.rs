@@ -18,7 +18,7 @@ pub fn prefetch<T>(value: &T) {
 #[cfg(target_arch = "x86_64")]
 #[inline(always)]
 fn prefetch_line(at: *const i8) {
-    use std::arch::x86_64::{_mm_prefetch, _MM_HINT_T0};
+    use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
     // SAFETY: a hint; nothing is read or written, whatever the address.
     unsafe { _mm_prefetch::<_MM_HINT_T0>(at) }
 }

@@ -9,9 +9,9 @@
 
 use std::time::Duration;
 
-use storage_uring::fair_queue::{FairQueue, Rate, LATENCY_GOAL, LONGEST_WAIT};
+use storage_uring::fair_queue::{FairQueue, LATENCY_GOAL, LONGEST_WAIT, Rate};
 
-use super::shares::{entry, Tenant};
+use super::shares::{Tenant, entry};
 
 /// The bytes that one tenant may have in a queue that others wait behind: a few latency goals of a fast disk or link.
 /// It is fixed, because a window that follows a measured rate also limits that rate, and may never grow back.

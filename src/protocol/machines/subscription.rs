@@ -198,16 +198,16 @@ impl Subscription {
                 return Err(StartRefusal::TooOld {
                     requested,
                     available: log.oldest,
-                })
+                });
             }
             StartPosition::At(requested) if requested > log.end && requested <= log.held_end => {
-                return Err(StartRefusal::NotShownYet { requested })
+                return Err(StartRefusal::NotShownYet { requested });
             }
             StartPosition::At(requested) if requested > log.end => {
                 return Err(StartRefusal::InFuture {
                     requested,
                     available: log.end,
-                })
+                });
             }
             StartPosition::At(requested) => requested,
         };

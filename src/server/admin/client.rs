@@ -79,7 +79,7 @@ impl AdminClient {
             Some(_) if !self.has_tls() => {
                 return Err(format!(
                     "{address} needs --admin-ca, the authority of its certificate"
-                ))
+                ));
             }
             Some(url) => url,
             None => address.trim_start_matches("http://"),

@@ -18,15 +18,15 @@ mod server;
 
 #[doc(hidden)]
 pub use client::AdminClient;
-pub use client::{get, HttpError, HttpResponse};
+pub use client::{HttpError, HttpResponse, get};
 pub(crate) use guard::Guard;
 pub use server::{AdminServer, MAX_HEAD_BYTES, REQUEST_DEADLINE};
 
 #[doc(inline)]
 pub use felix_uring_engine::shared::{
     AcceptedPeersSnapshot, BehindSnapshot, CatalogSnapshot, CertificateConnections, CoreSnapshot,
-    HaltedSnapshot, HeldSnapshot, NodeInfo, PathSnapshot, PeerSnapshot, ProcessUsage, Readiness,
-    ReplicationSnapshot, ShardFailure, ShardSnapshot, SharedState, StorageSnapshot, LIVE_SILENCE,
+    HaltedSnapshot, HeldSnapshot, LIVE_SILENCE, NodeInfo, PathSnapshot, PeerSnapshot, ProcessUsage,
+    Readiness, ReplicationSnapshot, ShardFailure, ShardSnapshot, SharedState, StorageSnapshot,
 };
 // The rest is for this crate alone.
 pub(crate) use felix_uring_engine::shared::*;

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use felix_uring_protocol::backup::CatalogDigests;
+use felix_uring_protocol::catalog::RouteTable;
 use felix_uring_protocol::catalog::etcd::health::CAUSES;
 use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::RouteTable;
 use felix_uring_protocol::ids::NodeId;
-use hyper::header::{HeaderValue, ALLOW, CACHE_CONTROL, CONTENT_TYPE};
+use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode};
 use serde_json::json;
 
-use super::{health, CatchUpVerdict, ProcessUsage, Readiness, SharedState};
+use super::{CatchUpVerdict, ProcessUsage, Readiness, SharedState, health};
 
 const CORES_ASKED: &str = "the cores have been asked; ask again in a second\n";
 const VERDICT_POLL: Duration = Duration::from_millis(50);

@@ -23,7 +23,7 @@ use tokio::task::{self, JoinError};
 use tokio_rustls::TlsAcceptor;
 
 use super::guard::{Caller, Guard};
-use super::{routes, SharedState};
+use super::{SharedState, routes};
 
 /// Longest request line and headers, in bytes.
 pub const MAX_HEAD_BYTES: usize = 8 << 10;
@@ -247,7 +247,7 @@ mod tests {
 
     use felix_uring_engine::metrics::MetricsHub;
 
-    use super::super::{get, CoreSnapshot, NodeInfo};
+    use super::super::{CoreSnapshot, NodeInfo, get};
     use super::*;
 
     fn start() -> (AdminServer, Arc<SharedState>) {

@@ -6,16 +6,16 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::catalog::CatalogFile;
 use felix_uring_protocol::catalog::etcd::import;
 use felix_uring_protocol::catalog::etcd::key::Key;
 use felix_uring_protocol::catalog::etcd::shard::min_in_sync;
-use felix_uring_protocol::catalog::etcd::store::{Request, Step, MAX_STEPS};
+use felix_uring_protocol::catalog::etcd::store::{MAX_STEPS, Request, Step};
 use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Id};
 use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::CatalogFile;
 use serde_json::Value;
 
-use super::{describe_exit, free_ports, ChildProcess, ChildSpec, ClusterError, NodeSite};
+use super::{ChildProcess, ChildSpec, ClusterError, NodeSite, describe_exit, free_ports};
 use crate::etcd::{BlockingClient, Settings, Url};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -4,14 +4,14 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::auth::{mint, MintRequest};
-use serde_json::{json, Value};
+use felix_uring_protocol::auth::{MintRequest, mint};
+use serde_json::{Value, json};
 
 use super::error::ClusterError;
 use super::etcd::LocalEtcd;
 use super::node::{BrokerNode, NodeExit};
 use super::process::ChildSpec;
-use super::spec::{ClusterPlan, ClusterSpec, NodePlan, CACHE, KEY_ID, NAMESPACE, STREAM, TENANT};
+use super::spec::{CACHE, ClusterPlan, ClusterSpec, KEY_ID, NAMESPACE, NodePlan, STREAM, TENANT};
 
 /// A running cluster; stopped when dropped.
 #[derive(Debug)]

@@ -18,14 +18,14 @@ mod spec;
 
 pub use error::ClusterError;
 pub use etcd::{EtcdMember, EtcdSpec, LocalEtcd};
+pub use launch::Cluster;
 #[doc(hidden)]
 pub use launch::data_permissions;
-pub use launch::Cluster;
 pub use node::{BrokerNode, NodeExit};
-pub use pki::{open_or_create_signing_key, Authority, NodeCertificates, PkiError};
+pub use pki::{Authority, NodeCertificates, PkiError, open_or_create_signing_key};
 pub use ports::free_ports;
-pub use process::{describe_exit, tail, ChildProcess, ChildSpec};
+pub use process::{ChildProcess, ChildSpec, describe_exit, tail};
 pub use spec::{
-    BrokerProgram, ClusterPlan, ClusterSpec, NodePlan, NodeSite, ShardedSpec, CACHE, KEY_ID,
-    NAMESPACE, STREAM, TENANT,
+    BrokerProgram, CACHE, ClusterPlan, ClusterSpec, KEY_ID, NAMESPACE, NodePlan, NodeSite, STREAM,
+    ShardedSpec, TENANT,
 };

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::error::ClusterError;
-use super::process::{describe_exit, ChildProcess, ChildSpec};
+use super::process::{ChildProcess, ChildSpec, describe_exit};
 use super::spec::{ClusterSpec, NodePlan};
 use crate::admin;
 

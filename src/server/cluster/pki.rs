@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use felix_uring_protocol::auth::{MintError, SigningKey};
 use felix_uring_protocol::ids::NodeId;
 
-use crate::tls::{host_names_in, DevCa, IssueRequest, TlsFault};
+use crate::tls::{DevCa, IssueRequest, TlsFault, host_names_in};
 
 const CLIENT_CERT: &str = "client-cert.pem";
 

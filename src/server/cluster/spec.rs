@@ -12,8 +12,8 @@ use felix_uring_protocol::catalog::{
 };
 use felix_uring_protocol::ids::NodeId;
 
-use super::pki::{write_public, Authority, NodeCertificates};
-use super::{free_ports, open_or_create_signing_key, resume, ClusterError, EtcdSpec};
+use super::pki::{Authority, NodeCertificates, write_public};
+use super::{ClusterError, EtcdSpec, free_ports, open_or_create_signing_key, resume};
 
 /// The tenant of a local cluster.
 pub const TENANT: &str = "t1";
@@ -354,9 +354,11 @@ mod tests {
             .map(|a| catalog.node(a.leader()).node_id.as_str())
             .collect();
         assert_eq!(leaders, ["node-3", "node-1", "node-3", "node-1", "node-3"]);
-        assert!(catalog
-            .streams()
-            .any(|s| s.name.as_str() == STREAM && s.shards() == 1));
+        assert!(
+            catalog
+                .streams()
+                .any(|s| s.name.as_str() == STREAM && s.shards() == 1)
+        );
         assert!(catalog.caches().any(|s| s.name.as_str() == CACHE));
         assert_eq!(catalog.tenant(TENANT).unwrap().keys[0].kid, KEY_ID);
     }

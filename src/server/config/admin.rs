@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use super::error::{from_tls, ConfigError};
+use super::Config;
+use super::error::{ConfigError, from_tls};
 use super::gather::about;
 use super::read::ValueReader;
-use super::Config;
-use crate::tls::{admin, ClientCertSource, ClientTls, PeerTls, TlsFault};
+use crate::tls::{ClientCertSource, ClientTls, PeerTls, TlsFault, admin};
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AdminSettings {

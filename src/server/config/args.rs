@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use clap::{value_parser, Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches, value_parser};
 
-use super::dirs::{join, DATA_DIR};
-use super::settings::{Absent, Kind, Setting, Unit, SETTINGS};
+use super::dirs::{DATA_DIR, join};
+use super::settings::{Absent, Kind, SETTINGS, Setting, Unit};
 
 /// The settings that `serve -h` shows, in this order. `--help` shows the others after them.
 const COMMON: [&str; 16] = [

@@ -10,7 +10,7 @@ use storage_uring::datadir::Layout;
 
 use super::dirs::DEFAULT_DATA_DIR;
 use super::error::ConfigError;
-use super::gather::{about, Values};
+use super::gather::{Values, about};
 use super::model::Config;
 
 /// Bytes of a frame's header, in both the client and the internal protocol.

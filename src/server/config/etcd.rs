@@ -6,8 +6,8 @@ use std::time::Duration;
 use felix_uring_protocol::catalog::HostPort;
 
 use super::admin::AdminArgs;
-use super::error::{from_tls, ConfigError, ConfigErrors};
-use super::gather::{about, gather, is_file_unread, Values};
+use super::error::{ConfigError, ConfigErrors, from_tls};
+use super::gather::{Values, about, gather, is_file_unread};
 use super::read::ValueReader;
 use super::{Config, ServeArgs};
 use crate::etcd::{OpenEtcd, Settings, Url};

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use felix_uring_protocol::catalog::{nearest, Faults};
+use felix_uring_protocol::catalog::{Faults, nearest};
 use toml::de::{DeTable, DeValue};
 
 use super::args::ServeArgs;
 use super::cores::CoreSelection;
-use super::dirs::{join, split, DATA_DIR, DEFAULT_DATA_DIR};
-use super::error::{shown, ConfigError};
+use super::dirs::{DATA_DIR, DEFAULT_DATA_DIR, join, split};
+use super::error::{ConfigError, shown};
 use super::home;
-use super::settings::{Absent, Kind, Setting, Unit, SETTINGS};
+use super::settings::{Absent, Kind, SETTINGS, Setting, Unit};
 use super::variables::misspelling_of;
 
 /// Where a value comes from.

@@ -40,15 +40,15 @@ pub use cores::{CoreSelection, CoreSelectionError};
 pub use error::{ConfigError, ConfigErrors};
 #[doc(hidden)]
 pub use etcd::EtcdArgs;
-pub use gather::{overridden_catalog, Origin, FAULTS_VARIABLE};
+pub use gather::{FAULTS_VARIABLE, Origin, overridden_catalog};
 pub(crate) use model::IfCopied;
 pub use model::{
     ClientSettings, Config, ExecutorSettings, ForwardSettings, PeerSettings, StorageSettings,
     SyncMethod,
 };
 pub(crate) use open::first_replicated;
-pub use open::{load, Loaded};
+pub use open::{Loaded, load};
 #[doc(hidden)]
 pub use peer_command::{CatalogSource, PeerArgs};
 pub use print::reference;
-pub use settings::{Kind, Setting, SETTINGS};
+pub use settings::{Kind, SETTINGS, Setting};

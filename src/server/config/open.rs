@@ -6,10 +6,10 @@ use felix_uring_protocol::catalog::{Catalog, CatalogFile, HostPort};
 
 use super::args::ServeArgs;
 use super::cross;
-use super::error::{from_catalog, from_tls, ConfigError, ConfigErrors};
-use super::gather::{about, gather, is_file_unread, overridden_catalog, Origin};
+use super::error::{ConfigError, ConfigErrors, from_catalog, from_tls};
+use super::gather::{Origin, about, gather, is_file_unread, overridden_catalog};
 use super::model::Config;
-use super::read::{read_config, Draft, ValueReader};
+use super::read::{Draft, ValueReader, read_config};
 use super::variables::ignored_warning;
 use crate::tls::{ClientCertSource, ClientTls, PeerTls};
 

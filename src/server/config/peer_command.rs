@@ -6,7 +6,7 @@ use clap::{ArgMatches, Args, Command, Error, FromArgMatches};
 use felix_uring_protocol::ids::NodeId;
 
 use super::args::{config_flag, flag};
-use super::error::{from_tls, ConfigErrors};
+use super::error::{ConfigErrors, from_tls};
 use super::etcd::{read_etcd, url};
 use super::gather::{gather, is_file_unread};
 use super::read::ValueReader;

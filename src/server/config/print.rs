@@ -2,11 +2,11 @@
 
 use std::fmt::Write;
 
-use super::dirs::{join, split, DATA_DIR, DEFAULT_DATA_DIR};
+use super::dirs::{DATA_DIR, DEFAULT_DATA_DIR, join, split};
 use super::error::shown;
 use super::model::Config;
 
-use super::settings::{Absent, Kind, Setting, Unit, SETTINGS};
+use super::settings::{Absent, Kind, SETTINGS, Setting, Unit};
 
 impl Config {
     /// The effective configuration as TOML, noting where each value was set. It shows the paths of secret keys, never

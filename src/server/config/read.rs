@@ -14,7 +14,7 @@ use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 use super::cores::CoreSelection;
 use super::error::ConfigError;
 use super::etcd;
-use super::gather::{about, Found, Origin, Values};
+use super::gather::{Found, Origin, Values, about};
 use super::model::{
     ClientSettings, Config, ExecutorSettings, ForwardSettings, IfCopied, PeerSettings,
     StorageSettings, SyncMethod,

@@ -4,7 +4,7 @@
 //! service whose name begins with `felix`. Such variables draw a warning; a misspelt setting is an error.
 
 use super::gather::FAULTS_VARIABLE;
-use super::settings::{Setting, SETTINGS};
+use super::settings::{SETTINGS, Setting};
 
 /// Variables that apply to every command, and so are valid although `SETTINGS` does not list them.
 const PROGRAM_VARIABLES: [&str; 3] = ["FELIX_CONFIG", "FELIX_LOG", "FELIX_LOG_FORMAT"];

@@ -1,10 +1,10 @@
 //! Whether the broker could read its catalog and, with etcd, join that cluster. Nothing is written to etcd.
 
+use felix_uring_protocol::catalog::CatalogFile;
 use felix_uring_protocol::catalog::etcd::key::Key;
 use felix_uring_protocol::catalog::etcd::store::StoreError;
 use felix_uring_protocol::catalog::etcd::values::Id;
 use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::CatalogFile;
 
 use crate::config::{Config, IfCopied};
 use crate::etcd::{BlockingClient, OpenEtcd, Settings};
@@ -118,7 +118,9 @@ fn objection(config: &Config, view: &View) -> Option<Objection> {
         let remedy = match stored.cluster {
             // A copy for a drill is meant to start beside an empty etcd.
             Some(_) if config.if_copied == IfCopied::Detach => return None,
-            Some(_) => "correct catalog; if etcd has lost the cluster, start the brokers and run `felix-uring cluster recover`",
+            Some(_) => {
+                "correct catalog; if etcd has lost the cluster, start the brokers and run `felix-uring cluster recover`"
+            }
             None => "correct catalog, or run `felix-uring cluster init` for a new cluster",
         };
         let cause = "there is no cluster under this prefix";

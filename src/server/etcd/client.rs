@@ -4,17 +4,17 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::catalog::HostPort;
 use felix_uring_protocol::catalog::etcd::store::{
     Request, Response, Revision, StoreError, WatchEvent,
 };
-use felix_uring_protocol::catalog::HostPort;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
 
-use super::connection::{Connection, Login};
 use super::Settings;
-use crate::etcd::grpc::{progress_request, Call, Keyspace};
+use super::connection::{Connection, Login};
+use crate::etcd::grpc::{Call, Keyspace, progress_request};
 
 /// How long an endpoint is avoided after it hung, that is, stopped answering liveness probes.
 const AVOID_FOR: Duration = Duration::from_secs(5);

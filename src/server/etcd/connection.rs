@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes};
-use felix_uring_protocol::catalog::etcd::store::StoreError;
 use felix_uring_protocol::catalog::HostPort;
+use felix_uring_protocol::catalog::etcd::store::StoreError;
 use tokio::time::timeout;
 use tokio_stream::Stream;
 use tonic::client::Grpc;
@@ -16,8 +16,8 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Status, Streaming};
 
-use super::liveness::Liveness;
 use super::Settings;
+use super::liveness::Liveness;
 use crate::etcd::grpc::{self, AnswerError, Call};
 use crate::tls::EtcdTls;
 

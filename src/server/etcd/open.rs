@@ -24,8 +24,7 @@ pub enum OpenEtcd {
 }
 
 impl OpenEtcd {
-    pub(crate) const REMEDY: &str =
-        "make etcd demand a client certificate and set catalog-ca, catalog-cert and catalog-key, or a password and set \
+    pub(crate) const REMEDY: &str = "make etcd demand a client certificate and set catalog-ca, catalog-cert and catalog-key, or a password and set \
          catalog-user (\"Closing an open cluster\" in docs/runbooks.md); or set trusted-network = true \
          (FELIX_TRUSTED_NETWORK=true) if only brokers and operators can reach etcd";
 

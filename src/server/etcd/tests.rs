@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use felix_uring_protocol::catalog::etcd::key::{Key, Name};
 use felix_uring_protocol::catalog::etcd::store::{Body, Request, Step, StoreError, WatchEvent};
-use felix_uring_protocol::catalog::etcd::values::{encode, Gone};
+use felix_uring_protocol::catalog::etcd::values::{Gone, encode};
 use felix_uring_protocol::ids::Generation;
 use tokio::sync::mpsc::channel;
 
@@ -127,12 +127,14 @@ fn a_watch_tells_changes_progress_and_compaction() {
     with_etcd(|endpoint, client| {
         let [old, new] = [0..1, 1..3].map(|keys| client.call(puts(keys, 0, 1)).unwrap().revision);
         let args = ["--endpoints", endpoint, "compact", &new.to_string()];
-        assert!(Command::new("etcdctl")
-            .args(args)
-            .output()
-            .unwrap()
-            .status
-            .success());
+        assert!(
+            Command::new("etcdctl")
+                .args(args)
+                .output()
+                .unwrap()
+                .status
+                .success()
+        );
         assert_eq!(
             client.call(Request::Page {
                 from: String::new(),

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use felix_uring_engine::event_loop::Control;
-use felix_uring_protocol::catalog::etcd::notice::ProposalId;
 use felix_uring_protocol::catalog::Catalog;
+use felix_uring_protocol::catalog::etcd::notice::ProposalId;
 use felix_uring_protocol::ids::ShardId;
 use shard_executor::InboxSender;
 

@@ -144,8 +144,8 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::quic::probe::{client_tls, ProbeIdentity};
-    use crate::quic::{client_config, ConnId, PumpConfig, SharedKeys, TransportSettings};
+    use crate::quic::probe::{ProbeIdentity, client_tls};
+    use crate::quic::{ConnId, PumpConfig, SharedKeys, TransportSettings, client_config};
 
     const LOOPBACK: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 

@@ -2,12 +2,12 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::mpsc::Sender;
 use std::sync::Arc;
+use std::sync::mpsc::Sender;
 use std::time::Instant;
 
 use felix_uring_engine::event_loop::CoreSettings;
-use shard_executor::rt::{spawn_core, CoreHandle, CoreSpec, StartError};
+use shard_executor::rt::{CoreHandle, CoreSpec, StartError, spawn_core};
 use storage_uring::{RecoveredSet, Storage, StorageConfig};
 
 use super::busy::DiskBusy;

@@ -11,25 +11,25 @@ mod storage;
 
 use std::future::poll_fn;
 use std::net::{SocketAddr, UdpSocket};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
-use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use felix_uring_engine::event_loop::host::{Host, Limits, Mesh, CLIENT_ENDPOINT};
+use felix_uring_engine::event_loop::host::{CLIENT_ENDPOINT, Host, Limits, Mesh};
 use felix_uring_engine::event_loop::{Control, CoreSettings, EventLoop, LaneMsg, Setup};
 use felix_uring_engine::metrics::CoreMetrics;
 use felix_uring_engine::shared::SharedState;
-use felix_uring_protocol::catalog::etcd::notice::Notice;
 use felix_uring_protocol::catalog::Catalog;
+use felix_uring_protocol::catalog::etcd::notice::Notice;
 use shard_executor::rt::{self, Alarm};
 use shard_executor::{Inbox, MeshPort, Signal};
 use storage_uring::Storage;
 
 use crate::quic::{
-    client_config, initial_id_for, EndpointSpec, Pump, PumpConfig, ServerSetup, ServerTls,
-    SetupError, SharedKeys, Spread, UdpIo,
+    EndpointSpec, Pump, PumpConfig, ServerSetup, ServerTls, SetupError, SharedKeys, Spread, UdpIo,
+    client_config, initial_id_for,
 };
 use crate::tls::PeerTls;
 use dial_sockets::DialSockets;

@@ -10,7 +10,7 @@ use felix_uring_engine::metrics::CoreMetrics;
 use felix_uring_protocol::ids::NodeId;
 use rustls::pki_types::CertificateDer;
 
-use crate::host::dial_sockets::{unmapped, DialSockets};
+use crate::host::dial_sockets::{DialSockets, unmapped};
 use crate::quic::{
     ConnId, ConnStats, EndpointId, Pump, PumpEvent, ReadEnd, SendCounters, StrayDatagram,
     StreamError, StreamId,

@@ -1,7 +1,7 @@
 //! How earlier releases let other programs start a core. A broker uses [`CoreSettings`], which can grow.
 
-use std::sync::mpsc::Sender;
 use std::sync::Arc;
+use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use felix_uring_engine::event_loop::{CoreSettings, RebuildBudget};

@@ -1,7 +1,7 @@
 //! Starts the threads of a broker's cores.
 
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::{mpsc, Arc};
+use std::sync::{Arc, mpsc};
 
 use felix_uring_engine::event_loop::Control;
 use felix_uring_engine::metrics::CoreMetrics;
@@ -12,7 +12,7 @@ use shard_executor::topology::Placement;
 use shard_executor::{Inbox, Mesh, StallMonitor};
 use storage_uring::RecoveredSet;
 
-use super::serve::{start_error, ServeError};
+use super::serve::{ServeError, start_error};
 use super::settings;
 use crate::admin::SharedState;
 use crate::config::Config;

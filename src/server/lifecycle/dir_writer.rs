@@ -4,9 +4,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crossbeam_channel::{bounded, Receiver, Sender};
+use crossbeam_channel::{Receiver, Sender, bounded};
 
-use super::serve::{start_error, ServeError};
+use super::serve::{ServeError, start_error};
 
 type Job = Box<dyn FnOnce(&Path) -> io::Result<()> + Send>;
 

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{bounded, Receiver, RecvTimeoutError, Sender};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use felix_uring_engine::event_loop::Control;
 use felix_uring_engine::shared::WriteCounts;
 use felix_uring_protocol::machines::MonoTime;

@@ -17,6 +17,6 @@ mod settings;
 mod signals;
 mod watch;
 
+pub use serve::{ServeError, ServeSummary, serve};
 #[doc(hidden)]
 pub use serve::{catalog_snapshot, check_demands, preflight_report};
-pub use serve::{serve, ServeError, ServeSummary};

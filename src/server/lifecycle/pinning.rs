@@ -4,7 +4,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use felix_uring_engine::metrics::MetricsHub;
-use shard_executor::topology::{restore_affinity, PinnedThread};
+use shard_executor::topology::{PinnedThread, restore_affinity};
 
 const PERIOD: Duration = Duration::from_secs(2);
 

@@ -1,12 +1,12 @@
 //! Recovering the logs at start, off the control thread, which meanwhile says how far that is: `/ready` at any
 //! time, the log every few seconds.
 
-use std::sync::{mpsc, Arc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use felix_uring_engine::event_loop::shard_of;
-use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::Catalog;
+use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::ids::ShardId;
 use storage_uring::{Placement, RecoveredSet, RecoveryProgress, StorageError};
 

@@ -8,7 +8,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{bounded, Receiver, Sender};
+use crossbeam_channel::{Receiver, Sender, bounded};
 use felix_uring_engine::throttle::Throttle;
 use felix_uring_protocol::catalog::Catalog;
 use felix_uring_protocol::ids::NodeId;

@@ -6,8 +6,8 @@
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::sync::mpsc;
 use std::sync::Arc;
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use felix_uring_engine::event_loop::Control;
@@ -16,15 +16,15 @@ use felix_uring_protocol::catalog::{Catalog, HostPort};
 use felix_uring_protocol::ids::NodeId;
 use shard_executor::rt::CoreHandle;
 use shard_executor::topology::{
-    place, place_oversubscribed, usable_cpus, use_control_cpus, CoreRequest, Placement, Topology,
+    CoreRequest, Placement, Topology, place, place_oversubscribed, usable_cpus, use_control_cpus,
 };
-use shard_executor::{inbox, InboxSender, StallMonitor};
+use shard_executor::{InboxSender, StallMonitor, inbox};
 
-use super::cores::{start_cores, CoreInputs, CoreResult, CoreSockets};
+use super::cores::{CoreInputs, CoreResult, CoreSockets, start_cores};
 use super::data_dir::DataDirWatch;
 use super::disk_watch::DiskWatch;
 use super::disks::Disks;
-use super::identity::{origin, CatalogKeeper};
+use super::identity::{CatalogKeeper, origin};
 use super::member::Membership;
 use super::recover::{assign_logs, recover};
 use super::resolver::Resolver;
@@ -34,7 +34,7 @@ use crate::admin::{AdminServer, CatalogSnapshot, DiskLayout, Guard, NodeInfo, Sh
 use crate::config::{Config, CoreSelection, Loaded};
 use crate::host::catalog_outbox::INBOX_CAPACITY;
 use crate::preflight::{self, Demand, PreflightInput};
-use crate::quic::{bind_reuseport, ServerTls};
+use crate::quic::{ServerTls, bind_reuseport};
 use crate::tls::served::ServedCertificate;
 use crate::tls::{CertWatch, ClientTls, ExpiryWatch, PeerTls};
 

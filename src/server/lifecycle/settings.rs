@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_engine::event_loop::{bulk_queued_bytes, CoreSettings, RebuildBudget};
+use felix_uring_engine::event_loop::{CoreSettings, RebuildBudget, bulk_queued_bytes};
 use felix_uring_protocol::catalog::MAX_SHARDS;
 use felix_uring_protocol::limits::{FOLLOWER_OWED_ANSWERS, MAX_CLIENT_FRAME_BYTES};
 use felix_uring_protocol::machines::backoff::BackoffLimits;

@@ -1,12 +1,12 @@
 //! Signals: two ask for a stop; those that would end a daemon by default and mean nothing here are set aside.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use libc::{SIGALRM, SIGHUP, SIGUSR1, SIGUSR2};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
-use super::serve::{start_error, ServeError};
+use super::serve::{ServeError, start_error};
 
 /// Their default is to end the process, without a stop in order.
 const SET_ASIDE: [i32; 4] = [SIGHUP, SIGUSR1, SIGUSR2, SIGALRM];

@@ -1,8 +1,8 @@
 //! The control thread of a broker that runs: new catalogs, certificates and addresses, and the orderly stop.
 
 use std::collections::BTreeSet;
-use std::sync::mpsc;
 use std::sync::Arc;
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use felix_uring_engine::event_loop::Control;

@@ -5,4 +5,4 @@ mod escape;
 mod stderr;
 
 pub use escape::one_line;
-pub use stderr::{dropped_lines, flush, start_writer, write_line, Stderr};
+pub use stderr::{Stderr, dropped_lines, flush, start_writer, write_line};

@@ -73,11 +73,23 @@ pub(super) fn check_memory(root: &Path, demand: &Demand) -> Check {
     };
     let check = Check::ok("memory", format!("{} {source}", mib(bytes)), needed);
     let cause = if bytes < idle {
-        format!("{} of memory may not hold an idle broker of {} cores; the kernel may kill it as it starts", mib(bytes), demand.cores)
+        format!(
+            "{} of memory may not hold an idle broker of {} cores; the kernel may kill it as it starts",
+            mib(bytes),
+            demand.cores
+        )
     } else if bytes < loaded {
-        format!("the broker's buffers may grow to {}, and it may use {} of memory; the kernel may kill it under load", mib(loaded), mib(bytes))
+        format!(
+            "the broker's buffers may grow to {}, and it may use {} of memory; the kernel may kill it under load",
+            mib(loaded),
+            mib(bytes)
+        )
     } else if bytes < loaded + indexes {
-        format!("buffers and indexes may grow to {} as the disks fill, and the broker may use {} of memory; add memory, or let retention keep less", mib(loaded + indexes), mib(bytes))
+        format!(
+            "buffers and indexes may grow to {} as the disks fill, and the broker may use {} of memory; add memory, or let retention keep less",
+            mib(loaded + indexes),
+            mib(bytes)
+        )
     } else {
         return check;
     };
@@ -135,7 +147,9 @@ pub(super) fn check_cpu_quota(root: &Path, demand: &Demand) -> Check {
         format!("no CPUQuota=, or CPUQuota={advised_cpus}00%"),
         format!("--cpuset-cpus in place of --cpus, or --cpus {advised_cpus}"),
     );
-    let cause = format!("the cgroup's CPU quota is {cpus} CPUs; under load the kernel pauses the whole broker for the rest of each period");
+    let cause = format!(
+        "the cgroup's CPU quota is {cpus} CPUs; under load the kernel pauses the whole broker for the rest of each period"
+    );
     check.warn(cause, remedy)
 }
 
@@ -170,7 +184,7 @@ pub(super) fn check_free_space(demand: &Demand) -> Vec<Check> {
     volumes(demand).map(|it| judge_space(&it, demand)).collect()
 }
 
-fn volumes(demand: &Demand) -> impl Iterator<Item = Volume> {
+fn volumes(demand: &Demand) -> impl Iterator<Item = Volume> + use<> {
     let mut volumes: BTreeMap<u64, Volume> = BTreeMap::new();
     let dir_count = demand.data_dirs.len() as u64;
     for (index, dir) in (0..).zip(&demand.data_dirs) {
@@ -210,9 +224,13 @@ fn judge_space(volume: &Volume, demand: &Demand) -> Check {
     );
     let bytes = volume.free_bytes + volume.spare_bytes;
     let cause = if bytes < demand.reserve_bytes + demand.segment_bytes {
-        format!("{dirs} has no room for a segment beside reserve-bytes; the broker starts, but refuses writes")
+        format!(
+            "{dirs} has no room for a segment beside reserve-bytes; the broker starts, but refuses writes"
+        )
     } else if bytes < needed_bytes {
-        format!("{dirs} has too little room for the segments that the cores prepare; some may refuse writes")
+        format!(
+            "{dirs} has too little room for the segments that the cores prepare; some may refuse writes"
+        )
     } else {
         return check;
     };
@@ -278,9 +296,11 @@ mod tests {
         let tight = check("memory.high", 512 * MIB, 4);
         assert_eq!(tight.current, "512 MiB in /memory.high");
         assert!(tight.cause.contains("under load"), "{tight:?}");
-        assert!(check("memory.max", 64 * MIB, 64)
-            .cause
-            .contains("as it starts"));
+        assert!(
+            check("memory.max", 64 * MIB, 64)
+                .cause
+                .contains("as it starts")
+        );
     }
 
     #[test]

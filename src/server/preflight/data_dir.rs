@@ -40,7 +40,9 @@ pub(super) fn check_data_dir(facts: &dyn HostFacts, dir: &Path) -> Check {
         // Only a running broker can free the space that its records take.
         Err(failure) if lacks_space(&failure) && dir.join("lock").exists() => {
             let (cause, remedy) = explain(dir, &failure);
-            let cause = format!("{cause}; the broker uses the files that it has set aside to start, serve reads and free space");
+            let cause = format!(
+                "{cause}; the broker uses the files that it has set aside to start, serve reads and free space"
+            );
             Check::ok("data-directory", describe(dir, &failure.place), needed).warn(cause, remedy)
         }
         Err(failure) => {

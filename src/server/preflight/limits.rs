@@ -1,9 +1,9 @@
 //! CPUs and file descriptors.
 
-use shard_executor::topology::{place, place_oversubscribed, Placement};
+use shard_executor::topology::{Placement, place, place_oversubscribed};
 
 use super::facts::{HostFacts, Limit, Resource};
-use super::{requested, system, Check, PreflightInput, Remedy};
+use super::{Check, PreflightInput, Remedy, requested, system};
 
 /// A connection id has one byte for the core.
 pub(crate) const MAX_CORES: usize = 256;

@@ -1,6 +1,6 @@
 //! Lockable memory: enough for all executors, not just for the first.
 
-use shard_executor::memlock::{required_bytes, EXECUTOR_MINIMUM_BYTES};
+use shard_executor::memlock::{EXECUTOR_MINIMUM_BYTES, required_bytes};
 
 use super::facts::{HostFacts, Resource};
 use super::{Check, PreflightInput, Remedy};

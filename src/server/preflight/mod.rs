@@ -38,8 +38,8 @@ pub(crate) use capacity::Demand;
 pub use data_dir::{DirectIoFailure, DirectoryFacts};
 pub use facts::{HostFacts, Limit, Resource, RingFailure};
 pub use io_uring::{KernelVersion, MINIMUM_KERNEL, RECOMMENDED_KERNEL};
-pub use limits::raise_soft_limits;
 pub(crate) use limits::MAX_CORES;
+pub use limits::raise_soft_limits;
 #[doc(hidden)]
 pub use owner::Owner;
 pub use system::SystemFacts;

@@ -72,7 +72,7 @@ pub(super) fn check_owner(dir: &Path) -> Check {
     Check::ok("file-owners", closed.display().to_string(), needed).bad(status, cause, remedy)
 }
 
-fn broker_files(dir: &Path) -> impl Iterator<Item = PathBuf> {
+fn broker_files(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let layout = Layout::new(dir);
     let top = [dir.join("lock"), dir.join("meta"), layout.core_logs()];
     let cores = layout.cores().unwrap_or_default().into_iter();

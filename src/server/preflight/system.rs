@@ -6,8 +6,8 @@ use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use procfs::process::{MountInfo, Status};
 use procfs::FromRead;
+use procfs::process::{MountInfo, Status};
 use shard_executor::topology::{self, Topology};
 
 use super::data_dir::{DirectIoFailure, DirectoryFacts};

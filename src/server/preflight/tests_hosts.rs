@@ -228,16 +228,20 @@ fn the_system_switch_is_told_from_a_filter() {
         "{}",
         check.cause
     );
-    assert!(check
-        .remedy
-        .shell
-        .contains("sysctl -w kernel.io_uring_disabled=0"));
+    assert!(
+        check
+            .remedy
+            .shell
+            .contains("sysctl -w kernel.io_uring_disabled=0")
+    );
     let check = with_switch("1", "1234");
     assert!(check.cause.contains("(now 1234)") && check.remedy.unit.contains("1234"));
-    assert!(with_switch("1", "-1")
-        .remedy
-        .shell
-        .contains("io_uring_group="));
+    assert!(
+        with_switch("1", "-1")
+            .remedy
+            .shell
+            .contains("io_uring_group=")
+    );
     let check = with_switch("0", "-1");
     assert!(
         check.cause.contains("seccomp") && !check.cause.contains("is 2"),
@@ -304,10 +308,11 @@ fn not_implemented_has_three_reasons() {
         2,
         "kernel and io_uring"
     );
-    assert!(old
-        .failure_message()
-        .expect("fails")
-        .contains("no usable io_uring"));
+    assert!(
+        old.failure_message()
+            .expect("fails")
+            .contains("no usable io_uring")
+    );
 }
 
 #[test]
@@ -344,17 +349,21 @@ fn locked_memory_counts_all_executors() {
     });
     assert_eq!((check.name, check.status), ("locked-memory", Status::Fail));
     assert!(check.cause.contains("enough for 2 of 4"), "{}", check.cause);
-    assert!(check
-        .remedy
-        .unit
-        .contains(&format!("LimitMEMLOCK={needed}")));
+    assert!(
+        check
+            .remedy
+            .unit
+            .contains(&format!("LimitMEMLOCK={needed}"))
+    );
     assert!(has_all_remedies(&check));
-    assert!(only_bad(&Host {
-        locked_bytes: Some(needed - 1),
-        ..Host::default()
-    })
-    .cause
-    .contains("3 of 4"));
+    assert!(
+        only_bad(&Host {
+            locked_bytes: Some(needed - 1),
+            ..Host::default()
+        })
+        .cause
+        .contains("3 of 4")
+    );
 }
 
 #[test]

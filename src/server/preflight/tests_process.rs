@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::Value;
 use shard_executor::memlock::required_bytes;
-use shard_executor::rt::{spawn_core, CoreSpec, StartError};
+use shard_executor::rt::{CoreSpec, StartError, spawn_core};
 use shard_executor::topology::CoreRequest;
 
 use super::*;

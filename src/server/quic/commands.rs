@@ -10,7 +10,7 @@ use felix_uring_engine::transport::close_gate;
 use quinn_proto::{ConnectError, Dir, ReadError, StreamId};
 
 use super::conn::{Conn, Phase};
-use super::pump::{mark_dirty, Pump};
+use super::pump::{Pump, mark_dirty};
 use super::send_queue::SendQueue;
 use super::{CloseReason, ConnId, ConnStats, EndpointId, Read, ReadEnd, StreamError};
 

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use super::pump::Pump;
 use super::ConnStats;
+use super::pump::Pump;
 
 /// A round trip that is this much longer than the shortest recent one has waited in a queue.
 const QUEUE_DELAY: Duration = Duration::from_millis(10);

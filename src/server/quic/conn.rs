@@ -11,7 +11,7 @@ use std::time::Instant;
 use quinn_proto::{Connection, ConnectionHandle, StreamId};
 
 use super::delayed_ack::DelayedAck;
-use super::send_queue::{self, Progress, SendQueue, QUANTUM_BYTES};
+use super::send_queue::{self, Progress, QUANTUM_BYTES, SendQueue};
 use super::{ConnId, EndpointId, StreamError, StreamMap};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use quinn_udp::{RecvMeta, Transmit};
 
-use super::probe::{client_tls, ProbeIdentity};
+use super::probe::{ProbeIdentity, client_tls};
 use super::*;
 
 /// One end of a path that loses nothing and delivers batches whole, whatever the host's socket buffers and offloads.

@@ -13,14 +13,14 @@ use bytes::Bytes;
 use felix_uring_engine::throttle::Throttle;
 use quinn_proto::StreamId;
 
+use super::SetupError;
 use super::buffers::ReceiveBuffers;
 use super::conn::{Conn, ConnTable, Phase};
 use super::handshakes::Handshakes;
 use super::outbox::{Outbox, SendCounters};
-use super::settings::{PumpConfig, ServerSetup, MAX_UDP_PAYLOAD_BYTES};
+use super::settings::{MAX_UDP_PAYLOAD_BYTES, PumpConfig, ServerSetup};
 use super::socket::DatagramIo;
 use super::wait::SpinHistory;
-use super::SetupError;
 use super::{CloseReason, EndpointId, PumpEvent, StrayDatagram};
 
 /// A full send buffer is tried again after this long; UDP buffers empty in microseconds.

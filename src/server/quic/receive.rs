@@ -15,7 +15,7 @@ use quinn_udp::RecvMeta;
 use super::buffers::SLOTS;
 use super::handshakes::Admission;
 use super::keys::{foreign_core, undirected_id};
-use super::pump::{touch, Pump};
+use super::pump::{Pump, touch};
 use super::{CloseReason, ConnId, EndpointId, PumpEvent, Side, StrayDatagram};
 
 /// Most batches of coalesced (GRO) datagrams that one turn takes from a socket during a bulk transfer, so that they are

@@ -11,7 +11,7 @@ use quinn_proto::{Dir, Event, StreamEvent};
 use rustls::pki_types::CertificateDer;
 
 use super::conn::{Conn, Phase};
-use super::pump::{mark_dirty, Pump};
+use super::pump::{Pump, mark_dirty};
 use super::{CloseReason, PumpEvent};
 
 impl Pump {

@@ -272,10 +272,12 @@ mod tests {
             queue.push(Bytes::from(vec![1; 4096]));
         }
         queue.cut_tail();
-        assert!(queue
-            .chunks
-            .iter()
-            .all(|c| c.len() <= RUN_BYTES + COPY_UP_TO_BYTES));
+        assert!(
+            queue
+                .chunks
+                .iter()
+                .all(|c| c.len() <= RUN_BYTES + COPY_UP_TO_BYTES)
+        );
         assert_eq!(queue.queued_bytes(), 40 * 4096);
     }
 }

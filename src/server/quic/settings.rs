@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quinn_proto::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn_proto::TransportConfig;
+use quinn_proto::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 
+use super::SetupError;
 use super::hello::AlpnChoice;
 use super::keys::SharedKeys;
-use super::SetupError;
 
 /// Largest UDP payload we offer to receive; what QUIC allows at most.
 pub const MAX_UDP_PAYLOAD_BYTES: u16 = 65_527;

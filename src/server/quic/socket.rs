@@ -241,7 +241,7 @@ fn bind_patiently(addr: SocketAddr, share: bool, patience: Duration) -> io::Resu
                 return Err(io::Error::new(
                     e.kind(),
                     format!("cannot bind UDP {addr}: {e}"),
-                ))
+                ));
             }
         }
     }
@@ -304,9 +304,11 @@ mod tests {
         let sockets = bind_reuseport(LOOPBACK, 3).expect("bind");
         let addr = sockets[0].local_addr().expect("addr");
         assert_eq!(sockets.len(), 3);
-        assert!(sockets
-            .iter()
-            .all(|s| s.local_addr().expect("addr") == addr));
+        assert!(
+            sockets
+                .iter()
+                .all(|s| s.local_addr().expect("addr") == addr)
+        );
         let second = bind_patiently(addr, false, Duration::ZERO);
         assert_eq!(
             second.map(|_| ()).map_err(|e| e.kind()),

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use ring::digest::{digest, SHA256};
+use ring::digest::{SHA256, digest};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore};
 

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::client::danger::ServerCertVerifier;
 use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
@@ -133,7 +133,9 @@ fn old_version(file: &Path, version: X509Version) -> TlsFault {
     TlsFault::new(
         TlsFaultKind::BadContent,
         file,
-        format!("the certificate is X.509 version {number}, which cannot carry subject alternative names"),
+        format!(
+            "the certificate is X.509 version {number}, which cannot carry subject alternative names"
+        ),
         "issue a version 3 certificate: give `openssl x509 -req` an -extfile with subjectAltName",
     )
 }
@@ -152,7 +154,10 @@ fn key_fault(key_file: &Path, cert_file: &Path, error: &Error) -> TlsFault {
         Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => TlsFault::new(
             TlsFaultKind::KeyMismatch,
             key_file,
-            format!("the key does not match the certificate in {}", cert_file.display()),
+            format!(
+                "the key does not match the certificate in {}",
+                cert_file.display()
+            ),
             "use the key the certificate was made for; the broker's own certificate must come first in its file",
         ),
         Error::InvalidCertificate(_) => undecodable(cert_file),

@@ -9,17 +9,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
-use rustls::pki_types::CertificateDer;
 use rustls::ServerConfig;
+use rustls::pki_types::CertificateDer;
 
+use super::CLIENT_ALPN;
 use super::check::Demands;
 use super::fault::TlsFault;
-use super::peer::{server_config, PeerTls};
+use super::peer::{PeerTls, server_config};
 use super::provider::crypto_provider;
 use super::rotate::{CertOrigin, CertWatch};
 use super::shared::SharedCert;
 use super::unauthenticated::fresh_self_signed;
-use super::CLIENT_ALPN;
 
 /// Where the client listener's certificate comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-use super::check::{judge_pair, read_pair, Demands};
-use super::{files, TlsFault};
+use super::check::{Demands, judge_pair, read_pair};
+use super::{TlsFault, files};
 
 /// PEM texts.
 #[doc(hidden)]

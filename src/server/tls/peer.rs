@@ -18,6 +18,7 @@ use rustls::{
     SignatureScheme,
 };
 
+use super::INTERNAL_ALPN;
 use super::check::{Demands, Issuer};
 use super::fault::{TlsFault, TlsFaultKind};
 use super::files;
@@ -25,8 +26,7 @@ use super::identity::{names_include, peer_names};
 use super::provider::crypto_provider;
 use super::rotate::{CertOrigin, CertWatch};
 use super::shared::SharedCert;
-use super::unauthenticated::{fresh_self_signed, AcceptAnyServer};
-use super::INTERNAL_ALPN;
+use super::unauthenticated::{AcceptAnyServer, fresh_self_signed};
 
 /// The three files of peer authentication.
 #[derive(Debug, Clone, PartialEq, Eq)]

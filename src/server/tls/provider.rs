@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use rustls::crypto::ring::{self, cipher_suite};
 use rustls::crypto::CryptoProvider;
+use rustls::crypto::ring::{self, cipher_suite};
 
 /// All suites of ring, those of TLS 1.2 too.
 #[expect(

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::check::{judge_pair, read_pair, Accepted, Demands, PairBytes};
+use super::check::{Accepted, Demands, PairBytes, judge_pair, read_pair};
 use super::fault::TlsFault;
 use super::shared::SharedCert;
 

@@ -9,20 +9,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base64::prelude::{Engine as _, BASE64_STANDARD};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore};
 use serde::{Deserialize, Serialize};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::ParsedExtension;
 
 use super::identity::{decoded, host_names};
 use super::unauthenticated::AcceptAnyServer;
-use super::{crypto_provider, files, ClientTls, PeerTls, CLIENT_ALPN};
+use super::{CLIENT_ALPN, ClientTls, PeerTls, crypto_provider, files};
 
 const LOCALHOST: &str = "localhost";
 
@@ -200,7 +200,9 @@ impl ServedCertificate {
     fn lacks_name(&self, name: &str, source: &str, remedy: &str) -> Option<String> {
         (!self.is_valid_for(name)).then(|| {
             let names = self.names().join(", ");
-            format!("it is for [{names}], and not for {name}, {source}; issue it with that name{remedy}")
+            format!(
+                "it is for [{names}], and not for {name}, {source}; issue it with that name{remedy}"
+            )
         })
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use felix_uring_protocol::wire::client::messages::{CacheCondition, StreamRecord};
 
 use super::register::versions;
-use super::{operation_of, Ask, Operation, Outcome, Watched};
+use super::{Ask, Operation, Outcome, Watched, operation_of};
 
 /// Checks that writes are stored exactly once and that the history is linearizable. Returns the number of producer
 /// batches whose records are not at consecutive offsets.
@@ -34,7 +34,7 @@ pub(super) fn stream(
             _ => {
                 return Err(format!(
                     "{record:?} is stored twice, out of order, or was never sent"
-                ))
+                ));
             }
         }
     }

@@ -14,7 +14,7 @@ use felix_uring_protocol::wire::client::messages::{
     CacheCondition, CacheEvent, RefusedReason, StreamRecord,
 };
 use felix_uring_protocol::wire::client::{Answer, Blob, Refusal, RetryClass};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 const LOCK: &str = "lock";
 const STATE_KEYS: u64 = 3;

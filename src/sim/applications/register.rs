@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use felix_uring_protocol::wire::client::messages::CacheCondition;
 
 use super::{Ask, Operation, Outcome};
-use crate::linearizability::{search, Verdict};
+use crate::linearizability::{Verdict, search};
 
 /// Maps each version seen in an answer to its put. A put must keep one version, even through compactions.
 pub(super) fn versions(history: &[Operation]) -> Result<BTreeMap<u64, usize>, String> {
@@ -43,7 +43,7 @@ fn after(
     };
     let (needs, leaves) = match (&history[id].ask, &history[id].outcome) {
         (Ask::Get, Outcome::Read(found, _)) => {
-            return (held == found.map(|(put, _)| put)).then_some(held)
+            return (held == found.map(|(put, _)| put)).then_some(held);
         }
         (Ask::PutIf(CacheCondition::Absent), _) => (None, Some(id)),
         (&Ask::PutIf(CacheCondition::Version(version)), _) => (Some(version), Some(id)),

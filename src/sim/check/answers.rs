@@ -2,13 +2,13 @@
 //! QUIC stream keep their order, and a read matches the log at some time while the request was in flight.
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::cache::record::ValueRecord;
 use felix_uring_protocol::machines::cache::CacheReply;
+use felix_uring_protocol::machines::cache::record::ValueRecord;
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::forward::ForwardOp;
 use felix_uring_protocol::machines::outcome::Appended;
 
-use super::readings::{fold, KeyState};
+use super::readings::{KeyState, fold};
 use super::{CacheEffect, Ended, Judge, Watched};
 use crate::core::Work;
 use crate::disk::{Journal, LogKey, SimLog};

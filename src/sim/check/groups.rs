@@ -11,7 +11,7 @@ use bytes::Bytes;
 use felix_uring_protocol::ids::Generation;
 use felix_uring_protocol::machines::cache::record::ValueRecord;
 use felix_uring_protocol::machines::group::entry::{
-    of_dead_key, of_position_value, DeadEntry, KnownEnds,
+    DeadEntry, KnownEnds, of_dead_key, of_position_value,
 };
 use felix_uring_protocol::machines::group::progress::Progress;
 use felix_uring_protocol::machines::group::{
@@ -19,7 +19,7 @@ use felix_uring_protocol::machines::group::{
 };
 
 use super::Judge;
-use crate::consumers::{group_name, GroupAt};
+use crate::consumers::{GroupAt, group_name};
 use crate::core::GroupLife;
 use crate::disk::{Journal, LogImage, LogKey, SimLog};
 use crate::env::CoreAt;

@@ -80,7 +80,7 @@ impl Judge {
                         // Skip replicated shards with `leader` consistency: a failover may lose their acknowledged
                         // writes.
                         true if catalog.shards[shard].acknowledge == Acknowledge::Leader => {
-                            continue
+                            continue;
                         }
                         true => catalog.current(shard).replicas.clone(),
                     };

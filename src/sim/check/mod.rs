@@ -24,8 +24,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::cache::record::{CounterRecord, ValueRecord};
 use felix_uring_protocol::machines::cache::CacheReply;
+use felix_uring_protocol::machines::cache::record::{CounterRecord, ValueRecord};
 use felix_uring_protocol::machines::outcome::{Appended, Target};
 
 use super::catalog::SimCatalog;

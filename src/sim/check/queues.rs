@@ -11,8 +11,8 @@ use felix_uring_protocol::catalog::queue::{GroupOrder, QueueSettings};
 use felix_uring_protocol::machines::group::{Delivered, GroupInfo, GroupOp};
 
 use super::Judge;
-use crate::consumers::{group_name, GroupAt};
-use crate::core::{GroupLife, GROUP_LIMITS};
+use crate::consumers::{GroupAt, group_name};
+use crate::core::{GROUP_LIMITS, GroupLife};
 use crate::disk::{Journal, LogKey};
 use crate::env::CoreAt;
 use crate::work_queues::MOST_ATTEMPTS;

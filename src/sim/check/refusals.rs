@@ -5,10 +5,10 @@
 //! from before the request. So it notices a machine that changes its state before it refuses.
 
 use felix_uring_protocol::ids::{Generation, NodeId};
+use felix_uring_protocol::machines::replication::ReplicaView;
 use felix_uring_protocol::machines::replication::follower::{
     FollowerAction, FollowerLog, FollowerRequest,
 };
-use felix_uring_protocol::machines::replication::ReplicaView;
 
 use super::Judge;
 use crate::disk::LogKey;

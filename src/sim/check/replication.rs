@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_protocol::machines::replication::ReplicateBody;
 use felix_uring_protocol::machines::replication::follower::FollowerNote;
 use felix_uring_protocol::machines::replication::leader::{Answered, HaltReason};
-use felix_uring_protocol::machines::replication::ReplicateBody;
 
 use super::Judge;
+use crate::ReplicationCounts;
 use crate::catalog::Acknowledge;
 use crate::disk::{Journal, LogImage, LogKey, SimLog};
-use crate::ReplicationCounts;
 
 /// The log of one generation's leader, from `base` on.
 #[derive(Debug, Default)]

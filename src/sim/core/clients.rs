@@ -22,16 +22,16 @@ use felix_uring_protocol::wire::client::{
     ReadLimits, ToClient,
 };
 use felix_uring_protocol::wire::internal::Payloads;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use super::host::{conn_id, event_stream, CLIENT};
+use super::host::{CLIENT, conn_id, event_stream};
 use super::outcomes::{cache_outcome, failed, group_outcome};
 use super::{Core, Work};
 use crate::catalog::TENANTS;
 use crate::check::Ended;
-use crate::consumers::{group_name, GroupAt};
+use crate::consumers::{GroupAt, group_name};
 use crate::env::Env;
-use crate::workload::{token_of, Request, Subject, REVOCABLE};
+use crate::workload::{REVOCABLE, Request, Subject, token_of};
 
 const PUBLISH_STREAM: usize = 0;
 /// The connection of each tenant. Subscribers and scenarios number theirs from 1 up.
@@ -395,7 +395,7 @@ impl Core {
                 return self
                     .clients
                     .for_subscribers
-                    .push((conn.index, untaken, frame))
+                    .push((conn.index, untaken, frame));
             }
         };
         // The broker may end a QUIC stream after a refusal, so do not reuse that stream.

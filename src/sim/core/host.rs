@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use felix_uring_engine::event_loop::host::{
-    Decision, Host, Limits, Mesh, Network, CLIENT_ENDPOINT,
+    CLIENT_ENDPOINT, Decision, Host, Limits, Mesh, Network,
 };
 use felix_uring_engine::event_loop::{Control, LaneMsg};
 use felix_uring_engine::metrics::CoreMetrics;
@@ -23,7 +23,7 @@ use felix_uring_protocol::ids::{NodeId, ShardId};
 use quinn_proto::Dir;
 use rustls::pki_types::CertificateDer;
 
-use super::{observe, Core, MemberMsg};
+use super::{Core, MemberMsg, observe};
 use crate::catalog::node_index;
 use crate::cost::Steps;
 use crate::disk::SimStorage;

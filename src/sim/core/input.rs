@@ -7,9 +7,9 @@ use felix_uring_protocol::machines::cache::{CacheFailure, CacheRequest};
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::group::GroupOp;
 use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_protocol::machines::replication::ReplicateAnswer;
 use felix_uring_protocol::machines::replication::follower::FollowerRequest;
 use felix_uring_protocol::machines::replication::leader::{AskId, FollowerIdx, ReportId};
-use felix_uring_protocol::machines::replication::ReplicateAnswer;
 use felix_uring_protocol::wire::internal::{Payloads, ReplicaLog};
 
 use crate::consumers::GroupAt;

@@ -36,7 +36,7 @@ pub(crate) use clients::{auth_frame, publish_batch, scoped};
 pub use input::{CoreInput, GroupLife, LaneMsg, MemberMsg, ServeRefusal, Work};
 pub use settings::GROUP_LIMITS;
 pub(crate) use settings::{DEFAULT_LINGER, MAX_LINGER};
-pub use views::{logs_of_shard, stream_of, ReaderAnswer};
+pub use views::{ReaderAnswer, logs_of_shard, stream_of};
 
 /// Capacity of a cross-core queue once the simulator has stopped injecting faults.
 pub(crate) const HEALED_QUEUE_CAPACITY: usize = 256;

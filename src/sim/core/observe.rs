@@ -8,8 +8,9 @@ use felix_uring_engine::event_loop::host::Decision;
 use felix_uring_protocol::catalog::queue::queue_of;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::machines::cache::record::ValueRecord;
-use felix_uring_protocol::machines::cache::{CacheLog, CompactionStep, Lookup, Served, NO_OP_KEY};
+use felix_uring_protocol::machines::cache::{CacheLog, CompactionStep, Lookup, NO_OP_KEY, Served};
 use felix_uring_protocol::machines::group::{GroupAction, GroupReply};
+use felix_uring_protocol::machines::replication::ReplicateBody;
 use felix_uring_protocol::machines::replication::follower::{
     DiskWork, FollowerAction, FollowerLog, FollowerNote, FollowerRequest,
 };
@@ -17,11 +18,10 @@ use felix_uring_protocol::machines::replication::leader::{
     FollowerIdx, HaltReason, ShardEvent, ShardLeader,
 };
 use felix_uring_protocol::machines::replication::types::logs_of;
-use felix_uring_protocol::machines::replication::ReplicateBody;
 
 use super::host::SimHost;
-use super::{logs_of_shard, stream_of, Core, GroupLife};
-use crate::catalog::{node_index, UNKNOWN_NODE};
+use super::{Core, GroupLife, logs_of_shard, stream_of};
+use crate::catalog::{UNKNOWN_NODE, node_index};
 use crate::check::refusals::refused_for;
 use crate::check::replication::Counted;
 use crate::check::{CacheEffect, Origin};

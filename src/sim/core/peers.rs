@@ -12,17 +12,17 @@ use felix_uring_protocol::machines::replication::leader::FollowerIdx;
 use felix_uring_protocol::machines::replication::types::kind_of;
 use felix_uring_protocol::machines::replication::{ReplicateAnswer, ReplicateBody};
 use felix_uring_protocol::wire::internal::{
-    decode_body, encode, refusal, Credential, Extension, Frame, FrameReader, LogBatch, Message,
-    NotLeader, Payloads, ReadEvent, ShardRef, Text,
+    Credential, Extension, Frame, FrameReader, LogBatch, Message, NotLeader, Payloads, ReadEvent,
+    ShardRef, Text, decode_body, encode, refusal,
 };
 
-use super::host::{conn_id, ACCEPTED, CLIENT, DIALLED};
 use super::Core;
+use super::host::{ACCEPTED, CLIENT, DIALLED, conn_id};
 use crate::disk::{LogKey, SimLog};
 use crate::env::{Env, Fault};
 use crate::network::{Arrival, ConnId, Side};
 use crate::scenarios::Tamper;
-use crate::workload::{token, RecordMark};
+use crate::workload::{RecordMark, token};
 
 /// Correlation id of injected requests, whose answers nobody waits for.
 pub(super) const UNAWAITED: CorrelationId = CorrelationId(u64::MAX - 1);
@@ -125,20 +125,20 @@ impl Core {
         reader.push(frame.clone());
         let request = match reader.next_frame() {
             Some(Frame::Extension { .. }) if wire.is_legacy() => {
-                return wire.send(of_unknown_kind(&frame))
+                return wire.send(of_unknown_kind(&frame));
             }
             Some(Frame::Extension { kind, body }) => match Extension::decode(kind, body) {
                 Ok(Extension::ConditionalOp(op, _)) => {
-                    return self.on_lone_forward(wire, Message::CacheOp(op), frame)
+                    return self.on_lone_forward(wire, Message::CacheOp(op), frame);
                 }
                 Ok(Extension::Survey { .. } | Extension::Fetch(_) | Extension::Fence { .. }) => {
-                    return wire.send(frame)
+                    return wire.send(frame);
                 }
                 // Scripts and false refusals act on single requests, so some followers read no shared frames.
                 Ok(Extension::MultiRecords(_, batches))
                     if batches.is_empty() && !wire.env.network.shares_batches =>
                 {
-                    return wire.send(of_unknown_kind(&frame))
+                    return wire.send(of_unknown_kind(&frame));
                 }
                 Ok(Extension::RunProbe(_) | Extension::SharedRunProbe(_)) => {
                     let is_read = wire.env.network.runs_read[to].includes(kind);
@@ -151,7 +151,7 @@ impl Core {
                 Ok(Extension::Run(run)) => return self.on_run(wire, kind, run.into()),
                 Ok(Extension::SharedRun(run)) => return self.on_run(wire, kind, run),
                 Ok(Extension::MultiRecords(id, batches)) => {
-                    return self.on_multi_records(wire, id, batches)
+                    return self.on_multi_records(wire, id, batches);
                 }
                 extension => extension.ok().and_then(RequestFrame::of_extension),
             },

@@ -3,12 +3,12 @@
 use felix_uring_protocol::ids::Offset;
 use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::wire::internal::{
-    refusal, Credential, EntryAnswer, EntryOutcome, Extension, ExtensionKind, Kind, Run, RunAnswer,
-    RunEntry, SharedRun, Text,
+    Credential, EntryAnswer, EntryOutcome, Extension, ExtensionKind, Kind, Run, RunAnswer,
+    RunEntry, SharedRun, Text, refusal,
 };
 
-use super::peers::{encoded, forged_records, Wire, UNAWAITED};
 use super::Core;
+use super::peers::{UNAWAITED, Wire, encoded, forged_records};
 use crate::scenarios::RunTamper;
 use crate::workload::token;
 

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use felix_uring_protocol::ids::Offset;
+use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use felix_uring_protocol::machines::replication::leader::{
     HaltedReplica, HeldBackBy, Readable, ShardLeader, ShownMark,
 };
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use felix_uring_protocol::machines::subscription::Readable as Bounds;
 use felix_uring_protocol::wire::internal::FetchAnswer;
 

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use felix_uring_protocol::ids::ShardId;
-use storage_uring::sim::device::{write_id, Sim, SimOptions};
+use storage_uring::sim::device::{Sim, SimOptions, write_id};
 use storage_uring::{
     AppendError, CommitError, Completion, ControlEvent, HistoryEntry, LogRef, Loss, ReadBatch,
     ReadError,
@@ -16,7 +16,7 @@ use storage_uring::{
 
 use super::seam::KINDS;
 use super::{Began, Change, LogImage, LogKey, Operation, TRIM_TOKEN};
-use crate::catalog::{node_index, UNKNOWN_NODE};
+use crate::catalog::{UNKNOWN_NODE, node_index};
 use crate::cost::Steps;
 
 /// The leader in the event that `Disk::corrupt` appends and then damages.

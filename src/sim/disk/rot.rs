@@ -1,7 +1,7 @@
 //! Damage to single records, which the images of the logs do not show.
 
-use storage_uring::sim::violation::broken;
 use storage_uring::ReadError;
+use storage_uring::sim::violation::broken;
 
 use super::machine::Disk;
 use super::{Journal, LogImage, LogKey};

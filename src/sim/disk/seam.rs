@@ -15,7 +15,7 @@ use storage_uring::{
 };
 
 use super::delegate::{common_storage_methods, to_machine};
-use super::machine::{key_of, number, Disk, Observed, SimStorage};
+use super::machine::{Disk, Observed, SimStorage, key_of, number};
 use super::{Change, LogKey, Operation, SimLog};
 use crate::catalog::node_index;
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_engine::event_loop::Control;
+use felix_uring_protocol::catalog::Catalog;
 use felix_uring_protocol::catalog::etcd::member::{Member, MemberConfig, Output, Task};
 use felix_uring_protocol::catalog::etcd::notice::Notice;
 use felix_uring_protocol::catalog::etcd::store::{Response, StoreError, WatchEvent};
 use felix_uring_protocol::catalog::etcd::values::{Id, Node};
-use felix_uring_protocol::catalog::Catalog;
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::stall::DiskPace;
 

@@ -12,7 +12,7 @@ use felix_uring_protocol::catalog::etcd::member::Task;
 use felix_uring_protocol::catalog::etcd::notice::{Proposal, Proposed};
 use felix_uring_protocol::catalog::etcd::shard::{Replica, ShardState};
 use felix_uring_protocol::catalog::etcd::store::{Change, Request};
-use felix_uring_protocol::catalog::etcd::values::{decode, Id};
+use felix_uring_protocol::catalog::etcd::values::{Id, decode};
 use felix_uring_protocol::catalog::etcd::view::View;
 
 /// The cluster counts as settled (see `unrest`) only once nothing has been written to etcd for this long.

@@ -56,7 +56,7 @@ impl Store {
             } => self.page(from, self.revision)?,
             Request::Page { ref from, revision } => self.page(from, revision)?,
             Request::Write { .. } | Request::Grant(_) if self.is_full => {
-                return Err(StoreError::Full)
+                return Err(StoreError::Full);
             }
             Request::Write {
                 ref cluster,

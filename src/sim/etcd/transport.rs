@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::broker::Input;
 use super::Due;
+use super::broker::Input;
 use crate::env::{Env, Fault};
 use felix_uring_protocol::catalog::etcd::member::Task;
 use felix_uring_protocol::catalog::etcd::store::{Request, Revision, StoreError, WatchEvent};

@@ -12,9 +12,9 @@ use felix_uring_protocol::wire::client::{
 use felix_uring_protocol::wire::internal::Payloads;
 use serde_json::json;
 
-use super::cluster::{leader_of, Cluster, End, INGRESS};
-use super::host::bi_stream;
 use super::Scene;
+use super::cluster::{Cluster, End, INGRESS, leader_of};
+use super::host::bi_stream;
 use crate::catalog::shard_id;
 use crate::core::{auth_frame, publish_batch, scoped};
 use crate::random::Choices;

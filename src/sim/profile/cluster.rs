@@ -8,20 +8,20 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use felix_uring_engine::event_loop::host::{Host, CLIENT_ENDPOINT};
+use felix_uring_engine::event_loop::host::{CLIENT_ENDPOINT, Host};
 use felix_uring_engine::event_loop::{Control, CoreSettings, EventLoop, Setup};
 use felix_uring_engine::metrics::MetricsHub;
 use felix_uring_engine::shared::{NodeInfo, SharedAgreement, SharedState};
 use felix_uring_engine::transport::{ConnId, EndpointId, Side, StreamId};
 use felix_uring_protocol::catalog::{
-    parse_catalog, Catalog, CatalogDraft, DraftAssignment, DraftSharded,
+    Catalog, CatalogDraft, DraftAssignment, DraftSharded, parse_catalog,
 };
 use felix_uring_protocol::ids::{NodeId, ShardKind};
 
 use super::disk::{Device, ProfileDisk};
 use super::host::{Clock, ProfileHost};
 use super::members::{Members, Update};
-use super::{Input, Scene, Turn, MAX_STEPS};
+use super::{Input, MAX_STEPS, Scene, Turn};
 use crate::catalog::{draft_node, draft_tenant, shard_id};
 use crate::random::Choices;
 

@@ -1,9 +1,9 @@
 //! Tests by counts that many cores and many clients cost about what a few do.
 
-use felix_uring_engine::event_loop::host::Storage;
 use felix_uring_engine::event_loop::EventLoop;
+use felix_uring_engine::event_loop::host::Storage;
 
-use super::{finish_round, Clients, Cluster, Input, Scene, ETCD, UNREPLICATED};
+use super::{Clients, Cluster, ETCD, Input, Scene, UNREPLICATED, finish_round};
 
 const MANY_CORES: Scene = Scene {
     cores: 16,

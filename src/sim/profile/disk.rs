@@ -13,8 +13,8 @@ use storage_uring::{
     ReadBatch, ReadError, RecentRecord, ReserveUse, Retention, StorageConfig, StorageStats, Trim,
 };
 
-use super::host::Clock;
 use super::Scene;
+use super::host::Clock;
 use crate::disk::delegate::{common_storage_methods, to_machine};
 
 /// The writes that the commit machine has started.

@@ -11,7 +11,7 @@ use felix_uring_protocol::wire::client::HEADER_BYTES;
 use felix_uring_protocol::wire::internal::Payloads;
 
 use super::clients::authenticate;
-use super::cluster::{leader_of, Cluster, End};
+use super::cluster::{Cluster, End, leader_of};
 use super::host::bi_stream;
 use super::{Scene, UNREPLICATED};
 use crate::catalog::shard_id;

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use felix_uring_engine::event_loop::EventLoop;
 use felix_uring_engine::shared::lag::merge;
 
-use super::cluster::{leader_of, Cluster};
+use super::cluster::{Cluster, leader_of};
 use super::host::ProfileHost;
-use super::{Scene, FILE};
+use super::{FILE, Scene};
 
 const PERIOD: Duration = Duration::from_secs(1);
 
@@ -73,9 +73,11 @@ fn the_work_of_a_turn_does_not_grow_with_the_shards() {
     assert_eq!(slices(&few).len(), 5);
     let slices = slices(&many);
     assert_eq!(slices.len(), 5 * 8);
-    assert!(slices
-        .windows(2)
-        .all(|pair| pair[1] - pair[0] >= Duration::from_millis(12)));
+    assert!(
+        slices
+            .windows(2)
+            .all(|pair| pair[1] - pair[0] >= Duration::from_millis(12))
+    );
     assert!(slices.windows(9).all(|run| run[8] - run[0] == PERIOD));
 }
 

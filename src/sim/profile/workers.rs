@@ -10,16 +10,16 @@ use felix_uring_engine::transport::StreamId;
 use felix_uring_protocol::ids::ShardKind;
 use felix_uring_protocol::wire::client::ack::PublishOutcome;
 use felix_uring_protocol::wire::client::{
-    Answer, FrameReader, PublishBatch, ReadEvent, ReadLimits, Request, ToClient, HEADER_BYTES,
+    Answer, FrameReader, HEADER_BYTES, PublishBatch, ReadEvent, ReadLimits, Request, ToClient,
 };
 use felix_uring_protocol::wire::internal::Payloads;
-use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
+use felix_uring_protocol::wire::routing::{Routing, shard_for_key};
 use serde_json::json;
 
-use super::clients::{authenticate, RECORD_BYTES};
-use super::cluster::{leader_of, Cluster, End};
+use super::clients::{RECORD_BYTES, authenticate};
+use super::cluster::{Cluster, End, leader_of};
 use super::host::bi_stream;
-use super::{step_group_acks, step_group_polls, Input, Scene, Turn, MAX_STEPS};
+use super::{Input, MAX_STEPS, Scene, Turn, step_group_acks, step_group_polls};
 use crate::catalog::shard_id;
 use crate::core::{publish_batch, scoped};
 use crate::workload::unmarked_record;

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 use felix_uring_protocol::ids::ShardKind;
-use felix_uring_protocol::wire::client::ack::PublishOutcome;
 use felix_uring_protocol::wire::client::ToClient;
+use felix_uring_protocol::wire::client::ack::PublishOutcome;
 use felix_uring_protocol::wire::internal::Payloads;
 
 use super::script::Setup;
 use crate::catalog::{Assignment, SimCatalog};
 use crate::core::stream_of;
 use crate::random::Choices;
-use crate::workload::{unmarked_record, Subject};
+use crate::workload::{Subject, unmarked_record};
 use crate::world::World;
 
 scenarios! {

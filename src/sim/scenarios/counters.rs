@@ -1,6 +1,6 @@
 //! The counters of a `quorum` cache outlive their leader, with a catalog file (I49).
 
-use super::script::{Setup, CACHE};
+use super::script::{CACHE, Setup};
 use crate::core::CoreInput;
 use crate::disk::SimLog::{Cache, Counters};
 use crate::operator::Replacement;

@@ -4,7 +4,7 @@ use std::num::NonZeroU64;
 
 use felix_uring_protocol::machines::cache::Operation;
 
-use super::script::{Setup, CACHE, STREAM};
+use super::script::{CACHE, STREAM, Setup};
 use crate::core::CoreInput;
 use crate::disk::SimLog::{self, Cache, Counters, Stream};
 use crate::operator::Replacement;

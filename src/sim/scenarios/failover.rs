@@ -8,7 +8,7 @@ use felix_uring_protocol::catalog::etcd::values::Intent;
 use felix_uring_protocol::machines::cache::Operation;
 use felix_uring_protocol::machines::group::GroupOp;
 
-use super::script::{key, Setup, CACHE, STREAM};
+use super::script::{CACHE, STREAM, Setup, key};
 use super::traffic::{Ask, Traffic};
 use crate::catalog::node_index;
 use crate::core::{CoreInput, MemberMsg};

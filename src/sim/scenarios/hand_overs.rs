@@ -4,9 +4,9 @@ use bytes::Bytes;
 use felix_uring_protocol::catalog::etcd::values::Intent;
 use felix_uring_protocol::wire::client::blob::Blob;
 use felix_uring_protocol::wire::client::{Answer, ToClient};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use super::script::{Setup, CACHE};
+use super::script::{CACHE, Setup};
 use crate::catalog::node_index;
 use crate::disk::SimLog;
 use crate::workload::unmarked_record;

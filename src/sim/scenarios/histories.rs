@@ -4,9 +4,9 @@
 
 use felix_uring_protocol::wire::client::messages::StreamRecord;
 use felix_uring_protocol::wire::client::{Answer, ToClient};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use super::script::{key, Setup, CACHE, STREAM};
+use super::script::{CACHE, STREAM, Setup, key};
 use crate::applications::{Applications, Next};
 use crate::core::CoreInput;
 use crate::disk::SimLog;

@@ -6,7 +6,7 @@ use felix_uring_protocol::catalog::etcd::values::{Intent, Spec};
 use felix_uring_protocol::machines::replication::leader::{CursorPhase, FollowerIdx};
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
-use super::script::{Setup, CACHE, STREAM};
+use super::script::{CACHE, STREAM, Setup};
 use super::traffic::{Ask, Traffic};
 use crate::catalog::node_index;
 use crate::core::MAX_LINGER;

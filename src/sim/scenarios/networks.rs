@@ -8,9 +8,9 @@ use std::time::Duration;
 use felix_uring_protocol::catalog::etcd::values::Intent;
 use felix_uring_protocol::ids::ShardKind;
 
-use super::script::{Setup, STREAM};
+use super::script::{STREAM, Setup};
 use super::traffic::{Ask, Traffic};
-use crate::catalog::{node_index, Acknowledge};
+use crate::catalog::{Acknowledge, node_index};
 use crate::core::stream_of;
 use crate::random::Choices;
 use crate::workload::unmarked_record;

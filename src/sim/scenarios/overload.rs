@@ -5,7 +5,7 @@
 
 use felix_uring_protocol::ids::ShardKind;
 
-use super::script::{Setup, STREAM};
+use super::script::{STREAM, Setup};
 use super::traffic::{Ask, Tally, Traffic};
 use crate::catalog::Acknowledge;
 use crate::world::World;

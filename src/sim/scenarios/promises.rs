@@ -2,9 +2,9 @@
 
 use felix_uring_protocol::machines::group::GroupOp;
 use felix_uring_protocol::wire::client::{Answer, ToClient};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use super::script::{Setup, CACHE, STREAM};
+use super::script::{CACHE, STREAM, Setup};
 use crate::disk::SimLog::{Cache, GroupCursors, Stream};
 use crate::world::World;
 

@@ -6,7 +6,7 @@
 use felix_uring_protocol::catalog::etcd::values::Intent;
 use felix_uring_protocol::ids::ShardKind;
 
-use super::script::{Setup, CACHE, STREAM};
+use super::script::{CACHE, STREAM, Setup};
 use super::traffic::{Ask, Traffic};
 use crate::catalog::Acknowledge;
 use crate::random::Choices;

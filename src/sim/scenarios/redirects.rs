@@ -1,10 +1,10 @@
 //! Requests that only a leader serves, sent to the successor during a hand-over. Broker 0 leads at first.
 
 use felix_uring_protocol::wire::client::{Answer, ToClient};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use super::hand_overs::LARGE;
-use super::script::{Setup, CACHE, STREAM};
+use super::script::{CACHE, STREAM, Setup};
 use crate::catalog::node_index;
 use crate::world::World;
 

@@ -3,11 +3,11 @@
 use felix_uring_protocol::machines::cache::Operation;
 use felix_uring_protocol::machines::group::GroupOp;
 use felix_uring_protocol::machines::outcome::PeerCode;
-use felix_uring_protocol::machines::replication::leader::FollowerIdx;
 use felix_uring_protocol::machines::replication::ReplicateBody;
+use felix_uring_protocol::machines::replication::leader::FollowerIdx;
 use felix_uring_protocol::wire::internal::Payloads;
 
-use super::script::{key, Setup, Tamper, CACHE, STREAM};
+use super::script::{CACHE, STREAM, Setup, Tamper, key};
 use crate::core::CoreInput;
 use crate::disk::SimLog::{self, Cache, Counters, GroupCursors, GroupDeadLetters, Stream};
 use crate::disk::{Change, GroupEnd};

@@ -7,13 +7,13 @@
 
 use std::collections::BTreeMap;
 
+use felix_uring_protocol::catalog::Consistency;
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::etcd::values::Spec;
-use felix_uring_protocol::catalog::Consistency;
 use felix_uring_protocol::wire::client::{Answer, ToClient};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use super::script::{Setup, CACHE, STREAM};
+use super::script::{CACHE, STREAM, Setup};
 use crate::catalog::node_index;
 use crate::env::{CoreAt, Fault};
 use crate::random::Choices;

@@ -9,12 +9,12 @@ use felix_uring_protocol::machines::stream::Label;
 use felix_uring_protocol::wire::internal::Payloads;
 
 use super::script::{RunTamper, Setup};
-use crate::catalog::{node_index, Acknowledge, TENANTS};
+use crate::catalog::{Acknowledge, TENANTS, node_index};
 use crate::core::{CoreInput, HEALED_QUEUE_CAPACITY, NARROW_IN_FLIGHT};
 use crate::disk::{LogKey, SimLog};
 use crate::network::RunsRead;
 use crate::tenancy::Tenancy;
-use crate::workload::{mint_with, token, unmarked_record, Subject};
+use crate::workload::{Subject, mint_with, token, unmarked_record};
 use crate::world::World;
 
 scenarios! {

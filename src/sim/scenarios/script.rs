@@ -10,7 +10,7 @@ use felix_uring_protocol::machines::group::GroupOp;
 use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::machines::replication::ReplicateBody;
 
-use crate::catalog::{placed_shard, Acknowledge, Assignment, Shard, SimCatalog, TENANTS};
+use crate::catalog::{Acknowledge, Assignment, Shard, SimCatalog, TENANTS, placed_shard};
 use crate::consumers::GroupAt;
 use crate::core::{CoreInput, MemberMsg, Work};
 use crate::disk::{LogImage, LogKey, SimLog};

@@ -3,9 +3,9 @@
 use felix_uring_protocol::catalog::etcd::values::Intent;
 use felix_uring_protocol::ids::ShardKind;
 
-use super::script::{Setup, CACHE, STREAM};
+use super::script::{CACHE, STREAM, Setup};
 use super::traffic::{Ask, Traffic};
-use crate::catalog::{node_index, Acknowledge};
+use crate::catalog::{Acknowledge, node_index};
 use crate::disk::SimLog::Stream;
 use crate::world::World;
 

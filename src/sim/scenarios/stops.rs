@@ -2,7 +2,7 @@
 
 use felix_uring_protocol::ids::ShardKind;
 
-use super::script::{Setup, STREAM};
+use super::script::{STREAM, Setup};
 use super::traffic::{Ask, Traffic};
 use crate::world::World;
 

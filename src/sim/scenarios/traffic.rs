@@ -12,7 +12,7 @@ use felix_uring_protocol::wire::client::{Answer, Refusal, RetryClass, ToClient};
 use felix_uring_protocol::wire::internal::Payloads;
 use serde_json::json;
 
-use crate::workload::{unmarked_record, Subject};
+use crate::workload::{Subject, unmarked_record};
 use crate::world::World;
 
 /// The keys that puts and gets go round.

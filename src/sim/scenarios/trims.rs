@@ -1,9 +1,9 @@
 //! Head trims at the moments that a failover or a restart makes hard (I84). `histories` has them under random faults.
 
 use felix_uring_protocol::wire::client::{Answer, ToClient};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use super::script::{Setup, STREAM};
+use super::script::{STREAM, Setup};
 use crate::disk::SimLog::Stream;
 use crate::world::World;
 

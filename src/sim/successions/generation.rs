@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_uring_protocol::catalog::etcd::notice::Proposed;
 use felix_uring_protocol::catalog::Consistency;
+use felix_uring_protocol::catalog::etcd::notice::Proposed;
 use felix_uring_protocol::ids::{Generation, NodeId, Offset};
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::replication::follower::FollowerRequest;
 use felix_uring_protocol::machines::replication::leader::{
     Answered, Ask, Asked, Fetched, FollowerFacts, FollowerIdx, InSyncSpec, LogStart, ShardEvent,
@@ -15,11 +16,10 @@ use felix_uring_protocol::machines::replication::leader::{
 use felix_uring_protocol::machines::replication::{
     FollowerLog, ReplicaLog, ReplicaView, ReplicateBody,
 };
-use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{Marks, Payloads};
 
 use super::{Choose, Cluster, Disk, Record, Variant};
-use crate::clones::{nodes, AnySlot};
+use crate::clones::{AnySlot, nodes};
 
 const PAYLOADS: [&[u8]; 2] = [b"a", b"b"];
 /// Longer than a leader waits for a silent follower before it opens.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use felix_uring_protocol::ids::ShardKind;
 
-use super::catalog::{placed_shard, Acknowledge, Assignment, Shard, SimCatalog};
+use super::catalog::{Acknowledge, Assignment, Shard, SimCatalog, placed_shard};
 use super::check::Judge;
 use super::consumers::Consumers;
 use super::core::{Core, CoreInput, DEFAULT_LINGER, MAX_LINGER};

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
-use shard_executor::rt::{sleep, yield_if_needed, yield_now};
 use shard_executor::Signal;
+use shard_executor::rt::{sleep, yield_if_needed, yield_now};
 
-use super::{failed, in_scratch_dir, thread_cpu, with_storage, Percentiles, Result};
+use super::{Percentiles, Result, failed, in_scratch_dir, thread_cpu, with_storage};
 use crate::config::{StorageConfig, SyncMethod};
 use crate::driver::Storage;
 use crate::error::StorageError;

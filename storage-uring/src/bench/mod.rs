@@ -15,7 +15,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde::Serialize;
-use shard_executor::rt::{spawn_core, CoreSpec};
+use shard_executor::rt::{CoreSpec, spawn_core};
 
 use crate::config::StorageConfig;
 use crate::driver::Storage;
@@ -24,12 +24,12 @@ use crate::machine::LogRef;
 use crate::name::{LogKind, LogName};
 use crate::recovery::recover;
 
-pub use load::{bench_append, AppendBench, AppendReport};
+pub use load::{AppendBench, AppendReport, bench_append};
 #[allow(deprecated)]
-pub use probes::{per_shard_probe, RawFiles, RawReport};
-pub use reads::{bench_read, ReadBench, ReadReport};
-pub use recovery::{bench_recovery, RecoveryBench, RecoveryRun};
-pub use replay::{bench_replay, bench_sharded_replay, ReplayReport, ShardedReplayReport};
+pub use probes::{RawFiles, RawReport, per_shard_probe};
+pub use reads::{ReadBench, ReadReport, bench_read};
+pub use recovery::{RecoveryBench, RecoveryRun, bench_recovery};
+pub use replay::{ReplayReport, ShardedReplayReport, bench_replay, bench_sharded_replay};
 
 type Result<T, E = StorageError> = std::result::Result<T, E>;
 

@@ -6,17 +6,17 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use io_uring::{opcode, squeue, types, IoUring};
+use io_uring::{IoUring, opcode, squeue, types};
 use serde::Serialize;
 use shard_executor::topology::pin_current_thread;
 use std::os::fd::AsRawFd;
 
-use super::{failed, thread_cpu, Percentiles, Result};
+use super::{Percentiles, Result, failed, thread_cpu};
 use crate::error::StorageError;
 use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::group::GROUP_HEADER_BYTES;
 use crate::format::record::RECORD_HEADER_BYTES;
-use crate::format::{align_up, ALIGN};
+use crate::format::{ALIGN, align_up};
 use crate::slab::SlabWriter;
 
 /// What a probe measured.

@@ -9,7 +9,7 @@ use serde::Serialize;
 use shard_executor::rt::yield_if_needed;
 
 use super::probes::raw_read;
-use super::{failed, in_scratch_dir, thread_cpu, with_storage, RawReport, Result};
+use super::{RawReport, Result, failed, in_scratch_dir, thread_cpu, with_storage};
 use crate::config::StorageConfig;
 use crate::datadir::Layout;
 use crate::driver::Storage;

@@ -6,7 +6,7 @@ use std::time::Instant;
 use serde::Serialize;
 
 use super::reads::{on_core, segments, write};
-use super::{failed, in_scratch_dir, ReadBench, Result};
+use super::{ReadBench, Result, failed, in_scratch_dir};
 use crate::recovery::{recover, release_free_memory};
 
 /// Parameters of `bench_recovery`.

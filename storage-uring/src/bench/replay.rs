@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use shard_executor::rt::{sleep, spawn_local, yield_now};
 
 use super::reads::{on_core, payload, write};
-use super::{failed, in_scratch_dir, ReadBench, Result};
+use super::{ReadBench, Result, failed, in_scratch_dir};
 use crate::datadir::Layout;
 use crate::driver::Storage;
 use crate::error::StorageError;

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use super::{is_dir, Layout};
+use super::{Layout, is_dir};
 use crate::error::StorageError;
 use crate::format::{
-    get_u32, get_u64, is_known_version, put_u32, put_u64, DataUuid, ALIGN, DIRECTORY_VERSION,
+    ALIGN, DIRECTORY_VERSION, DataUuid, get_u32, get_u64, is_known_version, put_u32, put_u64,
 };
 use crate::own_blocks::{allocate_own, own_bytes};
 

@@ -29,7 +29,7 @@ use crate::atomic_file::{lacks_space, replace, replace_with_spare};
 use crate::error::StorageError;
 use crate::file_lock::FileLock;
 use crate::format::segment::SegmentHeader;
-use crate::format::{DataUuid, ALIGN};
+use crate::format::{ALIGN, DataUuid};
 use crate::own_blocks::own_bytes;
 
 mod meta;
@@ -154,7 +154,7 @@ impl Layout {
     }
 
     /// The large reserve file of a core, and then the small ones.
-    pub(crate) fn reserve_files(&self, core: u16) -> impl Iterator<Item = PathBuf> {
+    pub(crate) fn reserve_files(&self, core: u16) -> impl Iterator<Item = PathBuf> + use<> {
         let dir = self.core(core);
         let small = move |number| dir.join(format!("reserve-{number}.spare"));
         std::iter::once(self.reserve_file(core)).chain((1..=SMALL_RESERVE_FILES).map(small))

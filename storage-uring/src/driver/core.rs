@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::ahead::ReadsAhead;
@@ -13,7 +13,7 @@ use super::reading::Reading;
 use super::repaired::RepairRecorder;
 use super::retired::RetiredCores;
 use super::rewriting::PendingRewrite;
-use super::ring::{ring_bell, Done, Op, ReadOp, Ring};
+use super::ring::{Done, Op, ReadOp, Ring, ring_bell};
 use crate::config::{StorageConfig, SyncMethod};
 use crate::disk_share::OPERATION_BYTES;
 use crate::error::{LogError, StorageError};

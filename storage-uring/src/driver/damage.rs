@@ -13,7 +13,8 @@ use std::time::Duration;
 use shard_executor::rt::{sleep, yield_if_needed};
 
 use super::core::Core;
-use super::{read, Shared, Storage};
+use super::{Shared, Storage, read};
+use crate::ReadBatch;
 use crate::error::{AppendError, ReadError};
 use crate::format::Place;
 use crate::known_damage::{PendingSurvey, Round};
@@ -23,7 +24,6 @@ use crate::offsets::Offsets;
 use crate::segment_index::scrub::Notice;
 use crate::survey::SegmentId;
 use crate::walk::Unreadable;
-use crate::ReadBatch;
 
 /// How often a task looks whether a survey has ended.
 const SURVEY_POLL: Duration = Duration::from_millis(5);

@@ -10,15 +10,15 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
+use super::Shared;
 use super::reading::OpenSegment;
 use super::ring::{ReadOp, Slot};
-use super::Shared;
 use crate::error::ReadError;
 use crate::format::ALIGN;
 use crate::name::LogId;
 use crate::segment_index::scrub::Notice;
 use crate::slab::Draft;
-use crate::walk::{ReadWalk, WantedRead, EXTENT_BYTES};
+use crate::walk::{EXTENT_BYTES, ReadWalk, WantedRead};
 
 /// How many overlapping reads of other readers a read waits for before it goes to the device itself.
 const WAITS_MAX: usize = 4;

@@ -22,12 +22,12 @@ mod ring;
 use std::cell::{OnceCell, Ref, RefCell, RefMut};
 use std::ops::Range;
 use std::rc::{Rc, Weak};
-use std::sync::atomic::Ordering;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use shard_executor::rt::{spawn_local, yield_if_needed, yield_now, EventFd, IoQueue, Task};
 use shard_executor::Signal;
+use shard_executor::rt::{EventFd, IoQueue, Task, spawn_local, yield_if_needed, yield_now};
 
 use crate::config::StorageConfig;
 use crate::error::{AppendError, LogError, ReadError, StorageError};

@@ -2,26 +2,26 @@
 //! offset index, a *stretch* is one or more intervals read in one go, and a *walk* (`ReadWalk`) finds their extents.
 
 use std::cell::RefCell;
-use std::future::{poll_fn, Future};
+use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
 use shard_executor::rt::spawn_local;
 
-use super::ahead::{split_off, Ahead, AheadSlot, Version};
+use super::Shared;
+use super::ahead::{Ahead, AheadSlot, Version, split_off};
 use super::blocks::SHARED_WINDOW_BYTES;
 use super::core::Core;
 use super::damage::relink;
 use super::fetch::{fetch, fetch_located};
-use super::Shared;
 use crate::error::ReadError;
-use crate::format::record::RECORD_HEADER_BYTES;
 use crate::format::Place;
-use crate::index::{Stretch, INDEX_EVERY_BYTES};
+use crate::format::record::RECORD_HEADER_BYTES;
+use crate::index::{INDEX_EVERY_BYTES, Stretch};
 use crate::machine::logs::LogState;
 use crate::machine::{LogRef, ReadBatch};
-use crate::walk::{LocatedExtent, ReadWalk, WalkStep, EXTENT_BYTES as LONGEST_EXTENT_BYTES};
+use crate::walk::{EXTENT_BYTES as LONGEST_EXTENT_BYTES, LocatedExtent, ReadWalk, WalkStep};
 
 /// The bytes that a stretch's disk read is assumed to need beyond `span_bytes`: for block alignment before the first
 /// extent, and for the last extent itself.

@@ -10,7 +10,7 @@ use std::task::{Poll, Waker};
 use super::blocks::{FileId, SharedBlocks};
 use super::opener::{Opener, OpenerRequest};
 use crate::error::ReadError;
-use crate::format::{Place, ALIGN};
+use crate::format::{ALIGN, Place};
 use crate::name::LogId;
 use crate::rewrite::RewrittenMap;
 use crate::slab::{Draft, SlabPool, SlabWriter};

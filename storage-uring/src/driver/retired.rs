@@ -1,11 +1,11 @@
 //! The thread that frees and rewrites segments in the directories of *former cores*, left by a run with more cores.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
-use super::repaired::RepairRecorder;
 use super::RECLAIM_TICK;
+use super::repaired::RepairRecorder;
 use crate::blocking::BlockingCore;
 use crate::config::StorageConfig;
 use crate::error::StorageError;

@@ -1,7 +1,7 @@
 //! The header of an extent: one log's part of a commit group. An extent holds consecutive records, a snapshot of the
 //! log's state, or one *control event* (a change other than an append, such as a truncation).
 
-use super::{crc, get_u16, get_u32, get_u64, put_u32, put_u64, HeaderFault, Place};
+use super::{HeaderFault, Place, crc, get_u16, get_u32, get_u64, put_u32, put_u64};
 use crate::name::{LogId, LogKind, LogName, MAX_NAME_BYTES};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"FXEX");

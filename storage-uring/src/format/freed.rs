@@ -6,7 +6,7 @@
 //! Invariants: *runs* (of consecutive freed segments) ascend, and runs that are adjacent in the chain are merged.
 
 use super::{
-    get_u16, get_u32, get_u64, put_u16, put_u32, put_u64, DataUuid, HeaderFault, FORMAT_VERSION,
+    DataUuid, FORMAT_VERSION, HeaderFault, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
 };
 
 const MAGIC: u64 = u64::from_le_bytes(*b"FXLFREED");

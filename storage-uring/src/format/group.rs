@@ -7,8 +7,8 @@
 
 use super::reuse::Overwrite;
 use super::{
-    get_u16, get_u32, get_u64, is_known_version, put_u16, put_u32, put_u64, zero_sectors, DataUuid,
-    HeaderFault, ALIGN, FORMAT_VERSION,
+    ALIGN, DataUuid, FORMAT_VERSION, HeaderFault, get_u16, get_u32, get_u64, is_known_version,
+    put_u16, put_u32, put_u64, zero_sectors,
 };
 
 /// The first eight bytes of a commit group's header.

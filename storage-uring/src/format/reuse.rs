@@ -13,7 +13,7 @@ use rapidhash::v3::rapidhash_v3;
 
 use super::group::store_header_crc;
 use super::segment::MAX_SEGMENT_BYTES;
-use super::{align_up, get_u32, get_u64, put_u32, put_u64, DataUuid, ALIGN, SECTOR};
+use super::{ALIGN, DataUuid, SECTOR, align_up, get_u32, get_u64, put_u32, put_u64};
 
 /// The format version in the header of a reused segment.
 pub(crate) const REUSED_VERSION: u32 = 6;

@@ -12,7 +12,7 @@ use super::crc;
 use super::piece_order::PieceOrder;
 use super::segment::{MAX_SEGMENT_BYTES, SEGMENT_HEADER_BYTES};
 use super::{
-    align_up, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64, DataUuid, HeaderFault, ALIGN,
+    ALIGN, DataUuid, HeaderFault, align_up, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
 };
 use crate::name::LogId;
 

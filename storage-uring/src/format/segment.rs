@@ -7,8 +7,8 @@ use super::record::RECORD_HEADER_BYTES;
 use super::reuse::{self, REUSED_VERSION};
 use super::rewritten::Rewritten;
 use super::{
-    align_up, get_u16, get_u32, get_u64, is_known_version, put_u16, put_u32, put_u64, DataUuid,
-    HeaderFault, ALIGN, FORMAT_VERSION,
+    ALIGN, DataUuid, FORMAT_VERSION, HeaderFault, align_up, get_u16, get_u32, get_u64,
+    is_known_version, put_u16, put_u32, put_u64,
 };
 use crate::name::MAX_NAME_BYTES;
 

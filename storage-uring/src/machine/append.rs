@@ -13,7 +13,7 @@ use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::group::{GROUP_FLAG_CLOSE, GROUP_HEADER_BYTES};
 use crate::format::record::{MAX_LABEL_BYTES, RECORD_HEADER_BYTES};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
-use crate::format::{align_up, ALIGN};
+use crate::format::{ALIGN, align_up};
 use crate::slab::SlabWriter;
 
 impl CommitMachine {

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::CommitMachine;
-use crate::disk_share::{upkeep_weight, DiskShare, Usage, FOREGROUND_WEIGHT};
+use crate::disk_share::{DiskShare, FOREGROUND_WEIGHT, Usage, upkeep_weight};
 use crate::fair_queue::LONGEST_WAIT;
 
 #[derive(Debug, Default)]

@@ -7,9 +7,9 @@
 
 use std::collections::HashMap;
 
+use super::CommitMachine;
 use super::control::Control;
 use super::logs::{LogRef, LogSeed};
-use super::CommitMachine;
 use crate::error::LogError;
 use crate::name::{LogId, LogName};
 

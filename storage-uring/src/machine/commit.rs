@@ -8,7 +8,7 @@ use crate::error::CommitError;
 use crate::format::extent::ExtentKind;
 use crate::format::group::GroupHeader;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
-use crate::format::{Place, ALIGN};
+use crate::format::{ALIGN, Place};
 use crate::usage::GroupUse;
 
 /// The `IoId::part` that stands for a group's flush.

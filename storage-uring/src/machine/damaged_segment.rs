@@ -4,11 +4,11 @@
 use std::ops::Range;
 
 use super::{CommitMachine, LogRef};
+use crate::ReadBatch;
 use crate::error::AppendError;
 use crate::format::Place;
 use crate::offsets::Offsets;
 use crate::survey::{SegmentId, Survey};
-use crate::ReadBatch;
 
 impl CommitMachine {
     /// The segments in the directory of `core` that hold records of the log from `offset` on, each with their end.

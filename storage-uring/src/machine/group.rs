@@ -8,17 +8,17 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::control::{number_after, Change};
-use super::logs::{prefetch, LogRef, LogState, LogTable};
-use super::recent::PREFETCH_AHEAD;
 use super::Completion;
+use super::control::{Change, number_after};
+use super::logs::{LogRef, LogState, LogTable, prefetch};
+use super::recent::PREFETCH_AHEAD;
 use crate::error::CommitError;
 use crate::format::body;
 use crate::format::crc::BodyCrc;
-use crate::format::extent::{ExtentHeader, ExtentKind, EXTENT_HEADER_BYTES};
-use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
+use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader, ExtentKind};
+use crate::format::group::{GROUP_HEADER_BYTES, GroupHeader};
 use crate::format::record::{self, Label};
-use crate::format::{align_up, Place};
+use crate::format::{Place, align_up};
 use crate::slab::{Draft, Region, SlabWriter};
 
 /// Most record bytes in an extent of several records. Bounds what a read must skip to find an offset in an extent.

@@ -9,9 +9,9 @@
 
 use std::collections::VecDeque;
 
+use super::CommitMachine;
 use super::group::ExtentMeta;
 use super::logs::LogRef;
-use super::CommitMachine;
 use crate::format::Place;
 use crate::walk::LocatedExtent;
 

@@ -42,18 +42,18 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 pub use batch::{ReadBatch, Stamp};
-pub use control::{Control, ControlEvent, HistoryEntry, LogView, HISTORY_MAX};
+pub use control::{Control, ControlEvent, HISTORY_MAX, HistoryEntry, LogView};
 pub use expiry::Trim;
 pub use logs::{Intact, LogRef, LogSeed, Retention};
 pub use recent::RecentRecord;
 pub use repair::Loss;
-pub use reserve::ReserveUse;
 pub(crate) use reserve::RESERVE_FLOOR_BYTES;
+pub use reserve::ReserveUse;
 
 use crate::error::{CommitError, LogError};
+use crate::format::DataUuid;
 use crate::format::reuse::Fingerprints;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
-use crate::format::DataUuid;
 use crate::name::LogName;
 use crate::rewrite::RewritePlan;
 use crate::segment_index::SegmentIndex;

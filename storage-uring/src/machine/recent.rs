@@ -9,9 +9,9 @@ use std::sync::OnceLock;
 
 use bytes::Bytes;
 
-use super::group::ExtentMeta;
-use super::logs::{prefetch, LogRef, LogState, LogTable};
 use super::ReadBatch;
+use super::group::ExtentMeta;
+use super::logs::{LogRef, LogState, LogTable, prefetch};
 use crate::format::extent::EXTENT_HEADER_BYTES;
 use crate::format::record;
 use crate::slab::Region;
@@ -334,8 +334,8 @@ fn take_records(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::format::extent::ExtentKind;
     use crate::format::Place;
+    use crate::format::extent::ExtentKind;
     use crate::machine::logs::LogSeed;
     use crate::name::{LogKind, LogName};
     use crate::slab::SlabWriter;

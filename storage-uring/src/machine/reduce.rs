@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::append::state_name_bytes;
-use super::control::{number_after, Change, Restated};
+use super::control::{Change, Restated, number_after};
 use super::{CommitMachine, LogRef, LogSeed};
 use crate::format::body::CRC_BYTES;
 use crate::format::extent::EXTENT_HEADER_BYTES;

@@ -8,8 +8,8 @@
 //! - regrouping takes no space on a nearly full disk, and no append waits for regrouping.
 
 use super::CommitMachine;
-use crate::format::piece_order::WINDOW_BYTES;
 use crate::format::ALIGN;
+use crate::format::piece_order::WINDOW_BYTES;
 use crate::rewrite::SHORT_FRAME_BYTES;
 use crate::usage::LogUse;
 

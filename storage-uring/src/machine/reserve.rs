@@ -10,8 +10,8 @@
 
 use super::{CommitMachine, LogRef, ReadySegment};
 use crate::error::AppendError;
-use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::ALIGN;
+use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::name::LogKind;
 
 /// A reserve segment is sealed after this many bytes, or after a quarter of `segment_bytes` if that is less.

@@ -8,10 +8,10 @@
 //! in the damage, are in one commit group. Recovery finds both and the log is healthy, or neither and it is still
 //! refused.
 
+use super::CommitMachine;
 use super::append::state_name_bytes;
 use super::control::{Change, Control, Restated};
 use super::logs::LogRef;
-use super::CommitMachine;
 use crate::error::AppendError;
 use crate::format::body::CRC_BYTES;
 use crate::format::extent::EXTENT_HEADER_BYTES;

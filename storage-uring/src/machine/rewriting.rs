@@ -17,10 +17,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Action, CommitMachine};
-use crate::disk_share::{upkeep_weight, FOREGROUND_WEIGHT};
+use crate::disk_share::{FOREGROUND_WEIGHT, upkeep_weight};
+use crate::format::ALIGN;
 use crate::format::rewritten::{FRAME_BYTES, FRAME_HEADER_BYTES, PIECE_HEADER_BYTES};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
-use crate::format::ALIGN;
 use crate::rewrite::{LogNeed, RewriteFault, RewriteJob, RewritePlan, RewriteTotals};
 use crate::usage::LogUse;
 

@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use super::CommitMachine;
 use super::logs::{LogRef, LogState};
 use super::reclaim::STEP_ENTRIES;
-use super::CommitMachine;
 use crate::usage::Part;
 
 /// How far retention has got in one log, and what it waits for.

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::{name, payload, read_all, recover, Rng, Sim, SimOptions};
+use super::{Rng, Sim, SimOptions, name, payload, read_all, recover};
 use crate::machine::{ControlEvent, RecentRecord};
 
 #[derive(Debug, Clone)]

@@ -1,6 +1,6 @@
 //! Tests that closed logs leave the disk and the memory, and that their names can be used again at any moment.
 
-use super::{name, payload, recover, Rng, Sim, SimOptions};
+use super::{Rng, Sim, SimOptions, name, payload, recover};
 use crate::error::AppendError;
 use crate::machine::{ControlEvent, LogRef};
 
@@ -150,12 +150,16 @@ fn a_closed_logs_place_is_used_again_and_its_handle_writes_nothing() {
     let (machine, log) = (&mut rig.sim.machine, rig.sim.logs[&KEPT]);
     assert_eq!(log.index(), stale.index());
     assert_eq!(machine.find_log(&name(REMOVED)), Ok(None));
-    assert!(machine
-        .append(stale, 9, 0, 0, [&b"x"[..]].into_iter(), 0)
-        .is_err());
-    assert!(machine
-        .push_control(stale, ControlEvent::Place(0), 0, 0, 0)
-        .is_err());
+    assert!(
+        machine
+            .append(stale, 9, 0, 0, [&b"x"[..]].into_iter(), 0)
+            .is_err()
+    );
+    assert!(
+        machine
+            .push_control(stale, ControlEvent::Place(0), 0, 0, 0)
+            .is_err()
+    );
     let read = machine.read_recent(log, 0, 100).unwrap();
     assert_eq!(read.records, [&2_u64.to_le_bytes()[..]]);
 }

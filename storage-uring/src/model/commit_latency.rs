@@ -9,8 +9,8 @@ use std::time::Duration;
 use super::Rng;
 use crate::config::StorageConfig;
 use crate::disk_share::{
-    upkeep_weight, Commits, DiskShare, Usage, FOREGROUND_WEIGHT, MAX_TRANSFER_BYTES,
-    OPERATION_BYTES,
+    Commits, DiskShare, FOREGROUND_WEIGHT, MAX_TRANSFER_BYTES, OPERATION_BYTES, Usage,
+    upkeep_weight,
 };
 use crate::rewrite::STEP_BYTES;
 

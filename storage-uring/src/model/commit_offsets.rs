@@ -1,6 +1,6 @@
 //! Tests that a commit offset is stored with the next commit group, not by its own write, and never exceeds the tail.
 
-use super::{recover, Sim, SimOptions};
+use super::{Sim, SimOptions, recover};
 use crate::machine::{ControlEvent, LogRef};
 
 fn ten_records() -> (Sim, LogRef) {

@@ -1,7 +1,7 @@
 //! Tests that recovery of damaged segments never panics, never returns wrong bytes, and cuts off torn tails or refuses
 //! logs as `docs/internals/storage.md` specifies.
 
-use super::{payload, recover, Images, Rng, Sim, SimOptions};
+use super::{Images, Rng, Sim, SimOptions, payload, recover};
 
 /// Writes 60 commit groups over several segments, with no orderly stop. Shards 0 and 1 are busy; shard 2 is quiet after
 /// one record.

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{count, payload, recover, Images, Recovered, Rng, SimOptions};
+use super::{Images, Recovered, Rng, SimOptions, count, payload, recover};
 use crate::format::group::GroupHeader;
 use crate::sim::plain::Op;
 use crate::sim::rig::Rig;
@@ -112,9 +112,11 @@ pub(super) fn written(rng: &mut Rng, rewrites: bool) -> Original {
     }
     let images = rig.sim.durable.clone();
     let groups = groups_of(&images);
-    assert!(groups
-        .windows(2)
-        .all(|two| two[0].header.group + 1 == two[1].header.group));
+    assert!(
+        groups
+            .windows(2)
+            .all(|two| two[0].header.group + 1 == two[1].header.group)
+    );
     let mut after = vec![States::new()];
     for group in &groups {
         let mut until = images.clone();
@@ -312,6 +314,8 @@ fn random_damage_has_the_documented_outcome() {
         copies_cut,
         copies_untouched,
     } = outcomes;
-    println!("{copies} copies: {refused_logs} logs refused, {whole_logs} whole, {copies_cut} copies with a shorter end, {copies_untouched} not affected");
+    println!(
+        "{copies} copies: {refused_logs} logs refused, {whole_logs} whole, {copies_cut} copies with a shorter end, {copies_untouched} not affected"
+    );
     assert!(copies < 100 || (refused_logs > 50 && whole_logs > 50 && copies_cut > 5));
 }

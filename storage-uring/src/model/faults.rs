@@ -1,8 +1,8 @@
 //! Tests the commit machine with failed writes and flushes, short writes, and a full disk.
 
 use super::{
-    blank_segment, payload, recover, scan, settle_step, store_bytes, write_id, Pending, Rng, Sim,
-    SimOptions,
+    Pending, Rng, Sim, SimOptions, blank_segment, payload, recover, scan, settle_step, store_bytes,
+    write_id,
 };
 use crate::error::{AppendError, CommitError};
 use crate::format::SECTOR;

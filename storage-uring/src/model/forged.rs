@@ -1,11 +1,11 @@
 //! Tests commit groups that are forged with valid checksums. An extent that cannot be decoded counts as damage, and no
 //! value of a field makes recovery or the commit machine panic.
 
-use super::{payload, recover, write_id, Images, Rng, Sim, SimOptions, UUID};
+use super::{Images, Rng, Sim, SimOptions, UUID, payload, recover, write_id};
+use crate::format::ALIGN;
 use crate::format::body;
 use crate::format::extent::{ExtentHeader, ExtentKind};
-use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
-use crate::format::ALIGN;
+use crate::format::group::{GROUP_HEADER_BYTES, GroupHeader};
 use crate::machine::{Control, ControlEvent, LogSeed};
 
 /// Applies `change` to the header and body of every extent of one kind, and recomputes the group's checksums.
@@ -131,10 +131,12 @@ fn numbers_at_their_limits_are_refused_and_stop_nothing() {
     let mut images = sim.durable.clone();
     assert_eq!(forge(&mut images, ExtentKind::Records, far), 4);
     let recovered = recover(images);
-    assert!(recovered
-        .logs
-        .values()
-        .all(|(seed, _)| seed.damage.is_some()));
+    assert!(
+        recovered
+            .logs
+            .values()
+            .all(|(seed, _)| seed.damage.is_some())
+    );
     let mut images = sim.durable.clone();
     let group = &mut images.get_mut(&1).expect("exists")[ALIGN..];
     let header = GroupHeader::decode(&UUID, group).expect("a group");

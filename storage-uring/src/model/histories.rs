@@ -5,7 +5,7 @@
 //! own).
 
 use super::count;
-use crate::sim::{run_history, HistoryCounts};
+use crate::sim::{HistoryCounts, run_history};
 
 #[test]
 fn random_histories_match_the_reference_model() {

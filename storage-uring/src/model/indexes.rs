@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use super::damaged_copies::{damage, written};
 use super::{
-    count, name, payload, recover, scan_since, Images, Rng, SimOptions, Since, UNKNOWN_EPOCH,
+    Images, Rng, SimOptions, Since, UNKNOWN_EPOCH, count, name, payload, recover, scan_since,
 };
 use crate::recovery::assembly::assemble;
 use crate::recovery::scan::CoreScan;
-use crate::segment_index::{file::Stamp, SegmentIndex};
+use crate::segment_index::{SegmentIndex, file::Stamp};
 use crate::sim::plain::Op;
 use crate::sim::recovered::{indexes_of, loader, read_images, recover_indexed};
 use crate::sim::rig::Rig;
@@ -25,7 +25,7 @@ fn scan(images: &Images, indexes: &Images) -> CoreScan {
 }
 
 /// The result of a recovery, for comparison. Leaves out each log's offset index, whose entries may differ.
-fn outcome(images: &Images, indexes: &Images) -> impl PartialEq {
+fn outcome(images: &Images, indexes: &Images) -> impl PartialEq + use<> {
     let found = recover_indexed(images.clone(), Since::epoch(UNKNOWN_EPOCH), indexes);
     let logs = found.logs.into_values().map(|(mut seed, records)| {
         seed.index.clear();

@@ -1,7 +1,7 @@
 //! A record's label and time are read back at whatever offset a read begins: from memory, from the disk, and after a
 //! restart.
 
-use super::{name, payload, Rng, Sim, SimOptions};
+use super::{Rng, Sim, SimOptions, name, payload};
 use crate::error::AppendError;
 use crate::format::record::MAX_LABEL_BYTES;
 use crate::machine::ReadBatch;

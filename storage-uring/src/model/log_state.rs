@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::{name, payload, recover, Recovered, Rng, Sim, SimOptions};
+use super::{Recovered, Rng, Sim, SimOptions, name, payload, recover};
 use crate::error::AppendError;
 use crate::machine::{ControlEvent, LogRef, LogSeed};
 

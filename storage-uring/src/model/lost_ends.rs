@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    blank_segment, payload, recover_since, Images, Recovered, Rng, Sim, SimOptions, SEGMENT_BYTES,
+    Images, Recovered, Rng, SEGMENT_BYTES, Sim, SimOptions, blank_segment, payload, recover_since,
 };
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::recovery::scan::Since;

@@ -33,12 +33,12 @@ mod upkeep;
 mod version1;
 
 use crate::recovery::scan::{CoreScan, Since};
-use crate::sim::device::{blank_segment, store_bytes, write_id, Pending, Sim, SimOptions};
+use crate::sim::device::{Pending, Sim, SimOptions, blank_segment, store_bytes, write_id};
 use crate::sim::recovered::{
-    read_all, recover, recover_since, scan_since, settle_step, Images, Recovered, FREED,
-    UNKNOWN_EPOCH,
+    FREED, Images, Recovered, UNKNOWN_EPOCH, read_all, recover, recover_since, scan_since,
+    settle_step,
 };
-use crate::sim::{name, payload, Rng, SEGMENT_BYTES, UUID};
+use crate::sim::{Rng, SEGMENT_BYTES, UUID, name, payload};
 
 fn scan(images: &Images) -> CoreScan {
     scan_since(images, Since::epoch(UNKNOWN_EPOCH))

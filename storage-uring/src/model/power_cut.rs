@@ -4,10 +4,10 @@
 //!
 //! `FELIX_POWER_CUTS=100000` sets how many random choices of sectors are tried, at least.
 
-use super::{count, payload, Rng, SimOptions};
+use super::{Rng, SimOptions, count, payload};
 use crate::sim::plain::Op;
 use crate::sim::reuse::NewFiles;
-use crate::sim::rig::{Rig, LEADERS};
+use crate::sim::rig::{LEADERS, Rig};
 
 /// Payload lengths on both sides of a sector (512 bytes), a block (4096) and the largest single write to the simulated
 /// disk (8192).

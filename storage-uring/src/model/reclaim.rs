@@ -3,8 +3,8 @@
 //!
 //! `FELIX_MODEL_HISTORIES` sets the number of random histories (default 40).
 
-use super::log_state::{histories, Plain, World};
-use super::{payload, recover, write_id, Images, Rng, Sim, SimOptions, FREED};
+use super::log_state::{Plain, World, histories};
+use super::{FREED, Images, Rng, Sim, SimOptions, payload, recover, write_id};
 use crate::format::freed::FreedRuns;
 use crate::machine::{ControlEvent, Retention};
 

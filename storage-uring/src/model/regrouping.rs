@@ -4,7 +4,7 @@ use super::log_state::World;
 use super::reclaim::sweep;
 use super::rewriting::{check_rewriting, is_rewritten, rewritten};
 use super::rewritten_damage::check_damaged;
-use super::{payload, recover, Rng, SimOptions};
+use super::{Rng, SimOptions, payload, recover};
 use crate::format::piece_order::PieceOrder;
 use crate::machine::ControlEvent;
 use crate::rewrite::RewriteFault;

@@ -2,13 +2,13 @@
 
 use std::ops::Range;
 
-use super::{name, scan, write_id, Rng, Sim, SimOptions, UUID};
+use super::{Rng, Sim, SimOptions, UUID, name, scan, write_id};
+use crate::AppendError;
 use crate::format::ALIGN;
 use crate::machine::{ControlEvent, LogSeed, Loss};
 use crate::recovery::images::rewrite_image_for;
 use crate::recovery::settle;
 use crate::rewrite::RewriteFault;
-use crate::AppendError;
 
 fn record(offset: u64) -> Vec<u8> {
     format!("<record {offset:04}>").into_bytes()
@@ -351,10 +351,12 @@ fn a_wrong_segment_table_or_verdict_removes_no_segment() {
     append(&mut sim, 20);
     let mut wrong = scan(&sim.durable);
     wrong.dead.push(1);
-    assert!(settle::check(&wrong)
-        .unwrap_err()
-        .to_string()
-        .contains("INV-S14"));
+    assert!(
+        settle::check(&wrong)
+            .unwrap_err()
+            .to_string()
+            .contains("INV-S14")
+    );
 
     let mut found = super::recover(sim.durable);
     found.segments.cut_entry(1, 0, 0);
@@ -362,9 +364,10 @@ fn a_wrong_segment_table_or_verdict_removes_no_segment() {
     sim.machine.reclaim(0, 0, 1000);
     sim.settle();
     assert_eq!(sim.free_next(), None);
-    assert!(sim
-        .machine
-        .damage(sim.logs[&0])
-        .unwrap()
-        .starts_with("INV-S5"));
+    assert!(
+        sim.machine
+            .damage(sim.logs[&0])
+            .unwrap()
+            .starts_with("INV-S5")
+    );
 }

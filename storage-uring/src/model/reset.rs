@@ -2,7 +2,7 @@
 //! rebuild.
 
 use super::damage::groups;
-use super::{payload, recover, write_id, Images, Pending, Recovered, Rng, Sim, SimOptions};
+use super::{Images, Pending, Recovered, Rng, Sim, SimOptions, payload, recover, write_id};
 use crate::error::{AppendError, CommitError};
 use crate::machine::ControlEvent;
 

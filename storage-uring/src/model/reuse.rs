@@ -1,8 +1,8 @@
 //! Torn writes, lost writes and flipped bits in a segment whose old content is as much like the new one as it can be.
 
-use super::{payload, recover, Images, Rng, SimOptions, SEGMENT_BYTES, UUID};
+use super::{Images, Rng, SEGMENT_BYTES, SimOptions, UUID, payload, recover};
 use crate::format::extent::EXTENT_HEADER_BYTES;
-use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
+use crate::format::group::{GROUP_HEADER_BYTES, GroupHeader};
 use crate::format::{ALIGN, SECTOR};
 use crate::recovery::{ImageSource, Window};
 use crate::segment_index::verify::verify;
@@ -174,9 +174,11 @@ fn a_lost_write_is_damage_at_every_start_and_in_the_scrub() {
 fn reads_and_repairs_do_not_take_an_old_extent_for_a_lost_one() {
     let mut rig = with_lost_write(2);
     let survey = rig.sim.survey(1);
-    assert!(survey
-        .extents_of(super::name(1).id(), 0..u32::MAX)
-        .is_empty());
+    assert!(
+        survey
+            .extents_of(super::name(1).id(), 0..u32::MAX)
+            .is_empty()
+    );
     let read = rig.sim.read(rig.sim.logs[&1], 50, usize::MAX);
     assert!(read.is_err(), "{read:?}");
 }

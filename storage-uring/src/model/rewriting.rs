@@ -2,9 +2,9 @@
 //!
 //! `FELIX_MODEL_HISTORIES` sets the number of random histories (default 40).
 
-use super::log_state::{histories, World};
-use super::reclaim::{check_everywhere, check_without_record, free, sweep, DAY_US};
-use super::{payload, recover, Images, Rng, SimOptions, FREED, UUID};
+use super::log_state::{World, histories};
+use super::reclaim::{DAY_US, check_everywhere, check_without_record, free, sweep};
+use super::{FREED, Images, Rng, SimOptions, UUID, payload, recover};
 use crate::format::piece_order::PieceOrder;
 use crate::format::segment::SegmentHeader;
 use crate::machine::{ControlEvent, Retention};

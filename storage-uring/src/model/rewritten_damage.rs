@@ -3,13 +3,13 @@
 use super::log_state::{Plain, World};
 use super::reclaim::sweep;
 use super::rewriting::{is_rewritten, rewrite, rewrite_all, rewritten, slow_beside_busy};
-use super::{payload, recover, Images, Recovered, Rng, SimOptions, FREED, UUID};
+use super::{FREED, Images, Recovered, Rng, SimOptions, UUID, payload, recover};
 use crate::format::extent::ExtentHeader;
 use crate::format::freed::FreedRuns;
-use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
+use crate::format::group::{GROUP_HEADER_BYTES, GroupHeader};
 use crate::format::segment::SegmentHeader;
 use crate::machine::ControlEvent;
-use crate::recovery::scan::{scan_core, ScanOptions, Since};
+use crate::recovery::scan::{ScanOptions, Since, scan_core};
 use crate::recovery::{ImageSource, RecoveryProgress, SegmentInput, SegmentSource};
 use crate::rewrite::RewriteFault;
 

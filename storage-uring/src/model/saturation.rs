@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use super::{Sim, SimOptions, SEGMENT_BYTES};
-use crate::disk_share::{upkeep_weight, DiskShare, Usage, FOREGROUND_WEIGHT};
+use super::{SEGMENT_BYTES, Sim, SimOptions};
+use crate::disk_share::{DiskShare, FOREGROUND_WEIGHT, Usage, upkeep_weight};
 use crate::machine::Retention;
 
 const SHARDS: u32 = 256;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{name, payload, Rng, Sim, SimOptions};
+use super::{Rng, Sim, SimOptions, name, payload};
 use crate::walk::{ReadWalk, WalkStep};
 
 const SHARDS: u32 = 32;

@@ -3,7 +3,7 @@
 //!
 //! `FELIX_TORN_BYTES=65536` cuts at each byte of the last 64 KiB.
 
-use super::{count, payload, recover, Images, Rng, Sim, SimOptions};
+use super::{Images, Rng, Sim, SimOptions, count, payload, recover};
 use crate::format::group::GroupHeader;
 
 /// Writes three logs over several segments, in commit groups of many sizes.

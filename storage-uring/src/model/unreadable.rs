@@ -2,11 +2,11 @@
 
 use std::io;
 
-use super::{payload, Rng, Sim, SimOptions, UUID};
+use super::{Rng, Sim, SimOptions, UUID, payload};
 use crate::error::StorageError;
-use crate::format::freed::FreedRuns;
 use crate::format::ALIGN;
-use crate::recovery::scan::{scan_core, CoreScan, ScanOptions, Since};
+use crate::format::freed::FreedRuns;
+use crate::recovery::scan::{CoreScan, ScanOptions, Since, scan_core};
 use crate::recovery::{ImageSource, RecoveryProgress, SegmentInput, SegmentSource};
 
 /// An image with a block that cannot be read, or that cannot be opened at all.

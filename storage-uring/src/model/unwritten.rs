@@ -1,6 +1,6 @@
 //! Damage where no group was written: behind the end of the core log, and in prepared segments. It closes no log.
 
-use super::{recover_since, Images, Sim, SimOptions, SEGMENT_BYTES};
+use super::{Images, SEGMENT_BYTES, Sim, SimOptions, recover_since};
 use crate::format::reuse::FINGERPRINT_BYTES;
 use crate::format::{ALIGN, SECTOR};
 use crate::recovery::scan::Since;

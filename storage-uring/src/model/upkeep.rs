@@ -1,6 +1,6 @@
 //! Tests that the work of retention, freeing and rewriting depends on what is owed, not on what is stored.
 
-use super::{name, write_id, Recovered, Sim, SimOptions, SEGMENT_BYTES};
+use super::{Recovered, SEGMENT_BYTES, Sim, SimOptions, name, write_id};
 use crate::format::Place;
 use crate::machine::{LogSeed, Retention};
 use crate::usage::{GroupUse, UseSlot, VISITS};

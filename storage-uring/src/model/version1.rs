@@ -1,9 +1,9 @@
 //! A directory of format version 1 is read, and continued in version 2.
 
-use super::{payload, recover, Images, Rng, Sim, SimOptions, FREED, UUID};
-use crate::format::extent::{ExtentHeader, EXTENT_HEADER_BYTES};
-use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
-use crate::format::{put_u32, ALIGN};
+use super::{FREED, Images, Rng, Sim, SimOptions, UUID, payload, recover};
+use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader};
+use crate::format::group::{GROUP_HEADER_BYTES, GroupHeader};
+use crate::format::{ALIGN, put_u32};
 use crate::machine::ControlEvent;
 
 /// Converts a segment to format version 1, whose extent headers have 0 in `changes`, the number of events that the log

@@ -14,7 +14,7 @@ use crate::machine::LogSeed;
 use crate::name::LogName;
 use crate::recovery::scan::{ScanOptions, Since};
 use crate::recovery::{
-    accepted, check_not_emptied, recover_locked, scan_all, Logs, RecoveredSet, RecoveryProgress,
+    Logs, RecoveredSet, RecoveryProgress, accepted, check_not_emptied, recover_locked, scan_all,
 };
 use crate::segment_pool::restore_held_files;
 

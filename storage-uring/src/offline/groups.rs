@@ -3,11 +3,11 @@
 use super::{GroupView, SegmentView};
 use crate::datadir::Meta;
 use crate::error::StorageError;
-use crate::format::group::GROUP_HEADER_BYTES;
-use crate::format::rewritten::{FrameHeader, FRAME_HEADER_BYTES};
-use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::ALIGN;
-use crate::recovery::{live_header, Window};
+use crate::format::group::GROUP_HEADER_BYTES;
+use crate::format::rewritten::{FRAME_HEADER_BYTES, FrameHeader};
+use crate::format::segment::SEGMENT_HEADER_BYTES;
+use crate::recovery::{Window, live_header};
 
 /// Calls `on_group` for each commit group or frame in the segment, skipping those with an unreadable header.
 pub(super) fn each(

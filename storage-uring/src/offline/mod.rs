@@ -20,12 +20,12 @@ use serde::Serialize;
 use crate::datadir::{Layout, Meta};
 use crate::error::{ReadError, StorageError};
 use crate::format::segment::SegmentHeader;
-use crate::format::{is_zero, DataUuid, ALIGN};
+use crate::format::{ALIGN, DataUuid, is_zero};
 use crate::machine::{HistoryEntry, LogSeed, ReadBatch};
 use crate::name::{LogId, LogName};
 use crate::recovery::{
-    open_current, scan_read_only, FileSource, FreedSince, RecoveryProgress, RecoveryReport,
-    RewrittenMaps, Window,
+    FileSource, FreedSince, RecoveryProgress, RecoveryReport, RewrittenMaps, Window, open_current,
+    scan_read_only,
 };
 use crate::walk::{ReadWalk, WantedRead};
 pub use edit::{Editor, Keep};

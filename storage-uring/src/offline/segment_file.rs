@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::format::rewritten::{FrameHeader, FRAME_HEADER_BYTES};
-use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
-use crate::format::{DataUuid, ALIGN};
+use crate::format::rewritten::{FRAME_HEADER_BYTES, FrameHeader};
+use crate::format::segment::{SEGMENT_HEADER_BYTES, SegmentHeader};
+use crate::format::{ALIGN, DataUuid};
 use crate::name::LogId;
-use crate::recovery::{open_current, FileSource, SegmentSource};
+use crate::recovery::{FileSource, SegmentSource, open_current};
 use crate::rewrite::{FrameTable, RewrittenMap};
 use crate::slab::{Region, SlabWriter};
 use crate::walk::WantedRead;

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use super::doubt::Doubt;
 use super::events::{Chapters, DamagedExtent, Run, ScanEvent, UnknownLoss};
 use crate::format::Place;
-use crate::machine::control::{number_after, Change, Restated};
+use crate::machine::control::{Change, Restated, number_after};
 use crate::machine::invariants::violation;
 use crate::machine::repair::Findings;
 use crate::machine::{Intact, LogSeed, Loss};
 use crate::name::{LogId, LogName};
-use crate::offsets::{outside, Offsets};
+use crate::offsets::{Offsets, outside};
 use crate::segment_index::Span;
 
 /// A log while its chapters are replayed in order.

@@ -12,10 +12,10 @@ use super::scan::Since;
 use super::source::{SegmentSource, Window};
 use crate::error::StorageError;
 use crate::format::freed::FreedRuns;
-use crate::format::group::{resembles_header, GroupHeader, GROUP_HEADER_BYTES};
-use crate::format::rewritten::{FrameHeader, Rewritten, FRAME_HEADER_BYTES};
-use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
-use crate::format::{is_zero, DataUuid, HeaderFault, ALIGN};
+use crate::format::group::{GROUP_HEADER_BYTES, GroupHeader, resembles_header};
+use crate::format::rewritten::{FRAME_HEADER_BYTES, FrameHeader, Rewritten};
+use crate::format::segment::{SEGMENT_HEADER_BYTES, SegmentHeader};
+use crate::format::{ALIGN, DataUuid, HeaderFault, is_zero};
 
 /// A segment to scan.
 pub struct SegmentInput {

@@ -9,8 +9,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::repair::corrupt_records;
-use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::format::Place;
+use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::index::LogIndex;
 use crate::machine::control::{Change, Restated};
 use crate::name::{LogId, LogName};

@@ -4,10 +4,10 @@
 //! Extent headers have checksums of their own, and one flipped bit in a header is found by flipping each bit in turn.
 //! Nothing else is taken from the damaged group or frame: its logs stay refused.
 
-use super::scan::{note_name, Scanner};
-use crate::format::extent::{ExtentHeader, EXTENT_HEADER_BYTES};
+use super::scan::{Scanner, note_name};
+use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader};
 use crate::format::group::GROUP_HEADER_BYTES;
-use crate::format::rewritten::{piece_at, FRAME_HEADER_BYTES, PIECE_HEADER_BYTES};
+use crate::format::rewritten::{FRAME_HEADER_BYTES, PIECE_HEADER_BYTES, piece_at};
 use crate::format::{get_u16, is_zero};
 use crate::name::MAX_NAME_BYTES;
 

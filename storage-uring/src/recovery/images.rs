@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::scan::{scan_core, CoreScan, ScanOptions, Since};
-use super::settle::{self, SettleStep};
 use super::Window;
-use super::{merge_scans, Logs, MergedScans, RewrittenMaps};
+use super::scan::{CoreScan, ScanOptions, Since, scan_core};
+use super::settle::{self, SettleStep};
 use super::{ImageSource, RecoveryProgress, RecoveryReport, SegmentInput};
+use super::{Logs, MergedScans, RewrittenMaps, merge_scans};
 use crate::error::{ReadError, StorageError};
-use crate::format::freed::FreedRuns;
 use crate::format::DataUuid;
+use crate::format::freed::FreedRuns;
 use crate::machine::ReadBatch;
 use crate::name::LogId;
 use crate::rewrite::{
-    read_back, RewriteFault, RewriteJob, RewritePlan, RewriteTotals, Rewriter, RewrittenMap,
+    RewriteFault, RewriteJob, RewritePlan, RewriteTotals, Rewriter, RewrittenMap, read_back,
 };
 use crate::walk::{ReadWalk, WantedRead};
 

@@ -3,11 +3,11 @@
 
 use std::collections::hash_map::Entry;
 
-use super::scan::{note_use, Scanner};
+use super::scan::{Scanner, note_use};
+use crate::format::Place;
 use crate::format::extent::ExtentHeader;
 use crate::format::group::GROUP_FLAG_CLOSE;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
-use crate::format::Place;
 use crate::name::{LogId, LogName};
 use crate::segment_index::{SegmentIndex, Span};
 use crate::usage::GroupUse;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::chain::Segment;
-use super::scan::{CoreScan, Damage, Scanner, SURVIVORS_MAX};
+use super::scan::{CoreScan, Damage, SURVIVORS_MAX, Scanner};
 use crate::end_marker::EndMarker;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 

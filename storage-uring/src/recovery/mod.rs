@@ -41,16 +41,16 @@ use serde::Serialize;
 
 pub use chain::SegmentInput;
 pub use progress::{ProgressView, RecoveryProgress};
-pub use scan::{Cut, Damage, ScanCounts, SURVIVORS_MAX};
+pub use scan::{Cut, Damage, SURVIVORS_MAX, ScanCounts};
 pub use settle::{CoreVerdict, SettleStep};
 
 pub(crate) use chain::live_header;
 pub(crate) use repair::{corrupt_records, records_are_good};
 pub(crate) use running::FreedSince;
-pub(crate) use source::{open_current, Window};
 pub use source::{FileSource, ImageSource, SegmentSource};
+pub(crate) use source::{Window, open_current};
 
-use crate::datadir::{sync_dir, DataDir, Layout, Meta, SEQUENCE_MAX};
+use crate::datadir::{DataDir, Layout, Meta, SEQUENCE_MAX, sync_dir};
 use crate::end_marker::EndMarker;
 use crate::error::StorageError;
 use crate::format::freed::FreedRuns;
@@ -355,20 +355,22 @@ pub(crate) fn scan_all(
     let results = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..threads.clamp(1, cores.len().max(1)) {
-            scope.spawn(|| loop {
-                let next = queue.lock().unwrap_or_else(PoisonError::into_inner).next();
-                let Some((core, marker, freed_since, inputs)) = next else {
-                    break;
-                };
-                let mut options = options;
-                options.since.marker = marker;
-                options.since.freed_since = freed_since.as_ref();
-                let scan = scan_one(layout, &meta.uuid, core, inputs, options);
-                options.progress.on_core();
-                results
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .push(scan);
+            scope.spawn(|| {
+                loop {
+                    let next = queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+                    let Some((core, marker, freed_since, inputs)) = next else {
+                        break;
+                    };
+                    let mut options = options;
+                    options.since.marker = marker;
+                    options.since.freed_since = freed_since.as_ref();
+                    let scan = scan_one(layout, &meta.uuid, core, inputs, options);
+                    options.progress.on_core();
+                    results
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .push(scan);
+                }
             });
         }
     });

@@ -7,8 +7,8 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::events::Chapters;
 use super::Logs;
+use super::events::Chapters;
 use crate::machine::moved::Remnant;
 use crate::name::LogId;
 use crate::usage::SegmentTable;

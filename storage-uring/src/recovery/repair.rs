@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use super::events::UnknownLoss;
-use super::scan::{note_log, note_name, note_use, Cut, Damage, Scanner};
+use super::scan::{Cut, Damage, Scanner, note_log, note_name, note_use};
 use super::verdict::LaterGroup;
 use crate::error::StorageError;
 use crate::format::extent::{ExtentHeader, ExtentKind};
-use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
+use crate::format::group::{GROUP_HEADER_BYTES, GroupHeader};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
-use crate::format::{record, Place, ALIGN};
+use crate::format::{ALIGN, Place, record};
 use crate::machine::control::{Change, Restated};
 use crate::offsets::Offsets;
 use crate::usage::GroupUse;

@@ -8,12 +8,12 @@
 use std::sync::Arc;
 
 use super::repair::records_are_good;
-use super::scan::{note_log, note_name, note_use, Scanner};
+use super::scan::{Scanner, note_log, note_name, note_use};
 use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::format::piece_order::{PieceKey, PieceOrder};
-use crate::format::rewritten::{piece_at, FrameHeader, Piece, Rewritten, FRAME_HEADER_BYTES};
+use crate::format::rewritten::{FRAME_HEADER_BYTES, FrameHeader, Piece, Rewritten, piece_at};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
-use crate::format::{Place, ALIGN};
+use crate::format::{ALIGN, Place};
 use crate::name::{LogId, LogName};
 use crate::rewrite::{FrameTable, RewrittenMap};
 use crate::usage::GroupUse;

@@ -13,8 +13,8 @@ use super::read_freed;
 use super::scan::Scanner;
 use crate::datadir::Layout;
 use crate::error::StorageError;
-use crate::format::freed::FreedRuns;
 use crate::format::DataUuid;
+use crate::format::freed::FreedRuns;
 
 /// Tells which segments of a core directory have been freed since a point in time.
 pub(crate) struct FreedSince {
@@ -60,7 +60,7 @@ impl Scanner<'_> {
         match self.segments[at].reopen(&self.uuid, self.out.core) {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::NotFound && self.was_freed_meanwhile(seq) => {
-                return Ok(false)
+                return Ok(false);
             }
             Err(error) => return Err(StorageError::io("opening", &self.segments[at].file, error)),
         }

@@ -28,7 +28,7 @@ use crate::end_marker::EndMarker;
 use crate::error::StorageError;
 use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::format::freed::FreedRuns;
-use crate::format::group::{GroupHeader, GROUP_FLAG_CLOSE, GROUP_HEADER_BYTES};
+use crate::format::group::{GROUP_FLAG_CLOSE, GROUP_HEADER_BYTES, GroupHeader};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::{DataUuid, Place};
 use crate::name::{LogId, LogName};

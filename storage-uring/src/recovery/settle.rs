@@ -14,7 +14,7 @@ use std::path::Path;
 use serde::Serialize;
 
 use super::scan::CoreScan;
-use crate::datadir::{sync_dir, Layout};
+use crate::datadir::{Layout, sync_dir};
 use crate::error::StorageError;
 use crate::own_blocks::own_bytes;
 use crate::segment_pool::{restore_held_files, return_to_reserve};

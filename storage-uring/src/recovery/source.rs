@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use super::unchanged::Trailer;
 use crate::error::StorageError;
-use crate::format::group::GROUP_MAGIC;
 use crate::format::ALIGN;
+use crate::format::group::GROUP_MAGIC;
 use crate::slab::SlabWriter;
 
 /// A segment's bytes.
@@ -333,8 +333,8 @@ impl Window {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
     use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
 

@@ -3,8 +3,8 @@
 
 use super::generations::corrected;
 use super::source::Window;
-use crate::format::group::{resembles_header, GroupHeader, GROUP_HEADER_BYTES};
-use crate::format::reuse::{self, fingerprint, Overwrite, FINGERPRINT_BYTES};
+use crate::format::group::{GROUP_HEADER_BYTES, GroupHeader, resembles_header};
+use crate::format::reuse::{self, FINGERPRINT_BYTES, Overwrite, fingerprint};
 use crate::format::segment::SegmentHeader;
 use crate::format::{ALIGN, SECTOR};
 

@@ -2,12 +2,12 @@
 //! was torn, or there is damage. At most `SURVIVORS_MAX` later groups can have been in flight with a torn group.
 
 use super::chain;
-use super::scan::{Scanner, SURVIVORS_MAX};
+use super::scan::{SURVIVORS_MAX, Scanner};
 use crate::error::StorageError;
-use crate::format::group::{resembles_header, GroupHeader};
+use crate::format::group::{GroupHeader, resembles_header};
 use crate::format::rewritten::Rewritten;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
-use crate::format::{is_zero, zero_sectors, ALIGN, SECTOR};
+use crate::format::{ALIGN, SECTOR, is_zero, zero_sectors};
 
 /// A valid group header found after the bad group, with its location.
 #[derive(Clone, Copy)]

@@ -5,9 +5,9 @@ use std::ops::Range;
 
 use crate::format::piece_order::{PieceKey, PieceOrder};
 use crate::format::rewritten::{
-    push_piece, FrameHeader, Piece, FRAME_BYTES, FRAME_HEADER_BYTES, PIECE_HEADER_BYTES,
+    FRAME_BYTES, FRAME_HEADER_BYTES, FrameHeader, PIECE_HEADER_BYTES, Piece, push_piece,
 };
-use crate::format::{DataUuid, ALIGN};
+use crate::format::{ALIGN, DataUuid};
 use crate::name::LogId;
 
 /// In a regrouped file, a frame may end once it is this long. Frames are kept short because a reader reads whole

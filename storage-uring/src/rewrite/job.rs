@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use super::plan::RewritePlan;
-use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::format::Place;
+use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::name::LogId;
 use crate::recovery::corrupt_records;
 

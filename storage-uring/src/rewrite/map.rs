@@ -6,10 +6,10 @@ use std::ops::Range;
 
 use crate::format::piece_order::{PieceKey, PieceOrder, WINDOW_BYTES};
 use crate::format::rewritten::{
-    first_log, piece_at, unverified_piece_at, FrameHeader, FRAME_HEADER_BYTES,
+    FRAME_HEADER_BYTES, FrameHeader, first_log, piece_at, unverified_piece_at,
 };
 use crate::format::segment::SEGMENT_HEADER_BYTES;
-use crate::format::{DataUuid, ALIGN};
+use crate::format::{ALIGN, DataUuid};
 use crate::name::LogId;
 
 /// A frame's first extent, and the block of the file at which the frame begins.

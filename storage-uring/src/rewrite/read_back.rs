@@ -5,9 +5,9 @@ use super::plan::RewritePlan;
 use super::rewriter::{RewriteTotals, STEP_BYTES};
 use crate::format::extent::ExtentHeader;
 use crate::format::piece_order::{PieceKey, PieceOrder};
-use crate::format::rewritten::{piece_at, FrameHeader, FRAME_HEADER_BYTES};
-use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
-use crate::format::{DataUuid, ALIGN};
+use crate::format::rewritten::{FRAME_HEADER_BYTES, FrameHeader, piece_at};
+use crate::format::segment::{SEGMENT_HEADER_BYTES, SegmentHeader};
+use crate::format::{ALIGN, DataUuid};
 use crate::recovery::Window;
 
 /// Reads a whole rewritten file and verifies its headers, its checksums and the order of its extents. Returns the map

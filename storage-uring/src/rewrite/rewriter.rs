@@ -4,14 +4,14 @@ use std::collections::{HashMap, HashSet};
 
 use super::frames::FrameWriter;
 use super::job::RewriteJob;
-use crate::format::extent::{ExtentHeader, ExtentKind, EXTENT_HEADER_BYTES};
-use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
+use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader, ExtentKind};
+use crate::format::group::{GROUP_HEADER_BYTES, GroupHeader};
 use crate::format::piece_order::PieceOrder;
-use crate::format::rewritten::{piece_at, FrameHeader, Piece, Rewritten, FRAME_HEADER_BYTES};
-use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
-use crate::format::{DataUuid, Place, ALIGN};
+use crate::format::rewritten::{FRAME_HEADER_BYTES, FrameHeader, Piece, Rewritten, piece_at};
+use crate::format::segment::{SEGMENT_HEADER_BYTES, SegmentHeader};
+use crate::format::{ALIGN, DataUuid, Place};
 use crate::name::LogId;
-use crate::recovery::{records_are_good, Window};
+use crate::recovery::{Window, records_are_good};
 
 /// Approximate bytes that one step reads or writes.
 pub(crate) const STEP_BYTES: usize = 256 << 10;

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut};
 
-use super::{split, SegmentIndex, Span};
-use crate::datadir::{sync_dir, Layout};
+use super::{SegmentIndex, Span, split};
+use crate::datadir::{Layout, sync_dir};
 use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::format::group::GROUP_HEADER_BYTES;
 use crate::format::piece_order::PieceOrder;
-use crate::format::{get_u16, get_u32, get_u64, Place};
+use crate::format::{Place, get_u16, get_u32, get_u64};
 use crate::name::LogId;
 use crate::recovery::records_are_good;
 use crate::rewrite::{FrameStart, FrameTable};

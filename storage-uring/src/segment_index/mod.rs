@@ -11,9 +11,9 @@ pub(crate) mod verify;
 
 use bytes::{Buf, BufMut};
 
-use crate::format::extent::{ExtentHeader, ExtentKind, EXTENT_HEADER_BYTES};
-use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
 use crate::format::Place;
+use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader, ExtentKind};
+use crate::format::group::{GROUP_HEADER_BYTES, GroupHeader};
 use crate::index::INDEX_EVERY_BYTES;
 use crate::name::LogId;
 use crate::rewrite::FrameTable;

@@ -12,20 +12,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
-use crossbeam_channel::{bounded, Receiver, RecvTimeoutError, Sender};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 
-use super::file::{self, Stamp};
-use super::verify::{verify, Unverified};
 use super::SegmentIndex;
+use super::file::{self, Stamp};
+use super::verify::{Unverified, verify};
 use crate::config::StorageConfig;
 use crate::datadir::DataDir;
-use crate::disk_share::{DiskShare, Foreground, FOREGROUND_WEIGHT};
+use crate::disk_share::{DiskShare, FOREGROUND_WEIGHT, Foreground};
 use crate::error::StorageError;
-use crate::fair_queue::{Rate, LATENCY_GOAL};
+use crate::fair_queue::{LATENCY_GOAL, Rate};
 use crate::machine::CommitMachine;
-use crate::recovery::{read_freed, restated, FileSource, Window};
+use crate::recovery::{FileSource, Window, read_freed, restated};
 use crate::rewrite::RewriteFault;
-use crate::segment_pool::{free_bytes, PoolEvent};
+use crate::segment_pool::{PoolEvent, free_bytes};
 use crate::stats::ScrubStatus;
 
 /// The routine scrub reads at least this many bytes a second over all cores, and more if a `PERIOD` needs more.

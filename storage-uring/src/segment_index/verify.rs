@@ -5,13 +5,13 @@ use std::collections::HashMap;
 
 use super::{OpenSpan, SegmentIndex};
 use crate::format::extent::{ExtentHeader, ExtentKind};
-use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
+use crate::format::group::{GROUP_HEADER_BYTES, GroupHeader};
 use crate::format::piece_order::{PieceKey, PieceOrder};
-use crate::format::rewritten::{piece_at, FrameHeader, FRAME_HEADER_BYTES};
+use crate::format::rewritten::{FRAME_HEADER_BYTES, FrameHeader, piece_at};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::{DataUuid, Place};
 use crate::name::LogId;
-use crate::recovery::{records_are_good, Window};
+use crate::recovery::{Window, records_are_good};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Unverified {

@@ -7,12 +7,12 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::Ordering;
 use std::sync::LazyLock;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::files::allocate_zeros;
-use super::{PoolGauges, Worker, READY_SEGMENTS};
+use super::{PoolGauges, READY_SEGMENTS, Worker};
 use crate::config::SegmentZeros;
 use crate::disk_share::{Commits, FOREGROUND_WEIGHT, MAX_WEIGHT, OPERATION_BYTES};
 use crate::faults::FaultOp;

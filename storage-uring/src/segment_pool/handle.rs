@@ -5,11 +5,11 @@ use std::fs::File;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crossbeam_channel::{bounded, Receiver, Sender};
+use crossbeam_channel::{Receiver, Sender, bounded};
 
-use super::{marking, FreeRequest, Request, Worker, QUEUE};
+use super::{FreeRequest, QUEUE, Request, Worker, marking};
 use crate::config::SegmentZeros;
-use crate::datadir::{sync_dir, DataDir};
+use crate::datadir::{DataDir, sync_dir};
 use crate::disk_share::Foreground;
 use crate::error::StorageError;
 use crate::faults::FaultPlan;

@@ -41,11 +41,7 @@ impl Worker {
             .replace(&old, &self.config.data_dir.layout.core(core))
             .and_then(|()| {
                 self.marker = Some(new);
-                if sync {
-                    self.sync_own_dir()
-                } else {
-                    Ok(())
-                }
+                if sync { self.sync_own_dir() } else { Ok(()) }
             });
         if let Err(error) = stored {
             tracing::warn!(core, %error, "the end marker cannot be advanced");

@@ -26,14 +26,14 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{bounded, Receiver, RecvTimeoutError, Sender};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 
 use crate::datadir::sync_dir;
-use crate::disk_share::{upkeep_weight, DiskShare, FOREGROUND_WEIGHT};
+use crate::disk_share::{DiskShare, FOREGROUND_WEIGHT, upkeep_weight};
 use crate::end_marker::EndMarker;
 use crate::faults::{FaultOp, FaultState};
 use crate::format::reuse::Fingerprints;

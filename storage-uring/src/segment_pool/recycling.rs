@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use super::files::{is_unshared, write_aligned};
 use super::spares::{Content, Spare};
-use super::{Worker, READY_SEGMENTS};
+use super::{READY_SEGMENTS, Worker};
 use crate::disk_share::FOREGROUND_WEIGHT;
 use crate::faults::FaultOp;
 use crate::format::reuse::{self, Fingerprints};

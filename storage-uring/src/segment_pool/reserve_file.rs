@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use super::Worker;
 use super::files::write_aligned;
 use super::spares::{Content, Spare};
-use super::Worker;
 use crate::datadir::{Layout, SMALL_RESERVE_FILES};
 use crate::format::ALIGN;
 use crate::machine::RESERVE_FLOOR_BYTES;
@@ -82,7 +82,7 @@ impl Worker {
     }
 
     /// Each reserve file with its full size, the large one first. The small ones together are as large.
-    fn reserve_files(&self) -> impl Iterator<Item = (PathBuf, u64)> {
+    fn reserve_files(&self) -> impl Iterator<Item = (PathBuf, u64)> + use<> {
         let large = self.large_reserve_file_bytes();
         let small = whole_blocks(large / SMALL_RESERVE_FILES as u64).max(LEAST_BYTES);
         let sizes = std::iter::repeat_n(small, (large / small) as usize);

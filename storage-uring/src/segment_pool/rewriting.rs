@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use super::files::write_aligned;
 use super::recycling::OldFile;
-use super::{PoolEvent, RewrittenSegment, Worker, TICK};
+use super::{PoolEvent, RewrittenSegment, TICK, Worker};
 use crate::atomic_file::lacks_space;
 use crate::disk_share::{DiskShare, MAX_WEIGHT};
 use crate::error::StorageError;
@@ -22,8 +22,8 @@ use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::own_blocks::own_bytes;
 use crate::recovery::{FileSource, Window};
 use crate::rewrite::{
-    read_back, RewriteFault, RewriteJob, RewritePlan, RewriteTotals, Rewriter, RewrittenMap,
-    STEP_BYTES,
+    RewriteFault, RewriteJob, RewritePlan, RewriteTotals, Rewriter, RewrittenMap, STEP_BYTES,
+    read_back,
 };
 
 /// Free space that a rewrite must leave. It may use the reserve, because it frees more than it takes, but must not
@@ -159,7 +159,9 @@ impl Worker {
                 }
                 if fault == RewriteFault::NoRoom && plan.frees_space() {
                     let bytes = plan.expected_bytes + FREE_BYTES_LEFT;
-                    let error = format!("its remaining records have to be copied; free {bytes} bytes on the file system");
+                    let error = format!(
+                        "its remaining records have to be copied; free {bytes} bytes on the file system"
+                    );
                     self.warn_of_owed_space(seq, "rewritten", error);
                 }
                 Some(fault)
@@ -360,11 +362,11 @@ fn opened(window: &mut Window, file: &Path) -> Result<(), Fault> {
 mod tests {
     use std::sync::Arc;
 
-    use super::super::{PoolEvent, Request, SegmentPoolConfig, CLOSE_AFTER};
+    use super::super::{CLOSE_AFTER, PoolEvent, Request, SegmentPoolConfig};
     use super::*;
     use crate::config::SegmentZeros;
     use crate::datadir::DataDir;
-    use crate::format::group::{GroupHeader, GROUP_HEADER_BYTES};
+    use crate::format::group::{GROUP_HEADER_BYTES, GroupHeader};
     use crate::format::reuse::Fingerprints;
     use crate::format::rewritten::Rewritten;
     use crate::format::segment::SegmentHeader;

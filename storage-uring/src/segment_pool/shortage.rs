@@ -4,8 +4,8 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::files::FreeSpace;
 use super::Worker;
+use super::files::FreeSpace;
 use crate::stats::Shortage;
 
 const QUIET: Duration = Duration::from_secs(1);

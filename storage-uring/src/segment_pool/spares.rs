@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use super::files::{rename_to_new, write_aligned};
 use super::fill::LARGE_COMMIT_BYTES;
-use super::{NameFault, PoolEvent, Worker, TICK};
+use super::{NameFault, PoolEvent, TICK, Worker};
 use crate::atomic_file::lacks_space;
 use crate::datadir::SEQUENCE_MAX;
 use crate::format::reuse::Fingerprints;

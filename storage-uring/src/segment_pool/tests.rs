@@ -237,7 +237,9 @@ fn refilling_starts_below_the_threshold_and_stops_when_full() {
         .collect();
     assert_eq!(
         seen,
-        [true, true, false, false, false, true, true, true, false, false]
+        [
+            true, true, false, false, false, true, true, true, false, false
+        ]
     );
     let mut one = Refill::new(0, 1);
     assert!(one.wants(0) && !one.wants(1) && one.wants(0));

@@ -6,13 +6,13 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
+use super::Rng;
 use super::losses::since;
 use super::plain::{Op, PlainLog, Tracked};
-use super::recovered::{interrupted, recover_indexed, recover_since, Images, Recovered};
-use super::rig::{found, Rig};
+use super::recovered::{Images, Recovered, interrupted, recover_indexed, recover_since};
+use super::rig::{Rig, found};
 use super::synced::Synced;
 use super::violation::holds;
-use super::Rng;
 use crate::format::group::GROUP_HEADER_BYTES;
 use crate::machine::LogRef;
 
@@ -221,8 +221,14 @@ impl Rig {
                     tracked.broken_by(&seed, records, first.cuts > 0),
                     false,
                     "shard {shard}: {}..{} with {} records is no state between acknowledged {}..{} and submitted {}..{}: {}",
-                    seed.base, seed.tail, records.len(), tracked.acked.base, tracked.acked.tail(),
-                    tracked.submitted.base, tracked.submitted.tail(), first.notes
+                    seed.base,
+                    seed.tail,
+                    records.len(),
+                    tracked.acked.base,
+                    tracked.acked.tail(),
+                    tracked.submitted.base,
+                    tracked.submitted.tail(),
+                    first.notes
                 );
             }
         }

@@ -1,11 +1,11 @@
 //! Damages single records on the simulated disk, and reads logs that may be damaged.
 
+use super::UUID;
 use super::device::Sim;
 use super::recovered::walk_images;
-use super::UUID;
 use crate::error::ReadError;
 use crate::format::extent::ExtentHeader;
-use crate::format::{record, Place};
+use crate::format::{Place, record};
 use crate::machine::{LogRef, ReadBatch};
 use crate::recovery::{ImageSource, Window};
 use crate::survey::Survey;

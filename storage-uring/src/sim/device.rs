@@ -8,14 +8,14 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::losses::since;
-use super::recovered::{read_images, recover_since, walk_images, Images, Recovered, FREED};
+use super::recovered::{FREED, Images, Recovered, read_images, recover_since, walk_images};
 use super::reuse::NewFiles;
 use super::violation::{broken, holds};
-use super::{name, SEGMENT_BYTES, UUID};
+use super::{SEGMENT_BYTES, UUID, name};
 use crate::end_marker::EndMarker;
 use crate::error::ReadError;
-use crate::format::segment::SegmentHeader;
 use crate::format::SECTOR;
+use crate::format::segment::SegmentHeader;
 use crate::machine::{
     Action, CommitMachine, Completion, IoId, LogRef, LogSeed, MachineConfig, ReadBatch,
     ReadySegment,

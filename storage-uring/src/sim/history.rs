@@ -4,12 +4,12 @@ use std::ops::AddAssign;
 
 use serde::Serialize;
 
-use super::device::{write_id, Pending, SimOptions};
+use super::device::{Pending, SimOptions, write_id};
 use super::plain::Op;
 use super::reuse::NewFiles;
-use super::rig::{Rig, LEADERS};
-use super::violation::{caught, holds, Violation};
-use super::{payload, Rng};
+use super::rig::{LEADERS, Rig};
+use super::violation::{Violation, caught, holds};
+use super::{Rng, payload};
 use crate::machine::Action;
 
 const SHARDS: u64 = 4;

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::device::Sim;
-use super::recovered::{recover_since, Recovered, FREED};
-use super::rig::{found, Rig};
-use super::violation::holds;
 use super::Rng;
+use super::device::Sim;
+use super::recovered::{FREED, Recovered, recover_since};
+use super::rig::{Rig, found};
+use super::violation::holds;
 use crate::end_marker::EndMarker;
 use crate::format::ALIGN;
 use crate::offline::Keep;

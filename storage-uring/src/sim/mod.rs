@@ -25,7 +25,7 @@ pub mod rig;
 mod synced;
 pub mod violation;
 
-pub use history::{run_history, HistoryCounts};
+pub use history::{HistoryCounts, run_history};
 pub use violation::Violation;
 
 use crate::format::DataUuid;

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::violation::holds;
-use super::{name, Rng, SEGMENT_BYTES, UUID};
+use super::{Rng, SEGMENT_BYTES, UUID, name};
 use crate::end_marker::EndMarker;
 use crate::error::ReadError;
+use crate::format::ALIGN;
 use crate::format::freed::FreedRuns;
 use crate::format::rewritten::FrameHeader;
 use crate::format::segment::SegmentHeader;
-use crate::format::ALIGN;
 use crate::index::Interval;
 use crate::machine::{LogSeed, ReadBatch};
 use crate::name::LogName;
@@ -17,11 +17,11 @@ use crate::recovery::accepted::Places;
 use crate::recovery::assembly::assemble;
 use crate::recovery::count_held;
 use crate::recovery::images::read_image;
-use crate::recovery::scan::{scan_core, CoreScan, ScanOptions, Since};
+use crate::recovery::scan::{CoreScan, ScanOptions, Since, scan_core};
 use crate::recovery::settle::{self, SettleStep};
 use crate::recovery::{ImageSource, RecoveryProgress, SegmentInput, Window};
 use crate::rewrite::{FrameTable, RewrittenMap};
-use crate::segment_index::{file::Stamp, verify::verify, SegmentIndex};
+use crate::segment_index::{SegmentIndex, file::Stamp, verify::verify};
 use crate::usage::SegmentTable;
 use crate::walk::ReadWalk;
 

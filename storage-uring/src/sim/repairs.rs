@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use super::device::{machine_config, Sim};
+use super::device::{Sim, machine_config};
 use super::losses::since;
 use super::plain::Op;
-use super::recovered::{recover, recover_since, Recovered};
+use super::recovered::{Recovered, recover, recover_since};
 use super::reuse::is_unwritten;
-use super::rig::{found, Rig, LEADERS};
+use super::rig::{LEADERS, Rig, found};
 use super::violation::holds;
-use super::{name, Rng};
+use super::{Rng, name};
 use crate::format::ALIGN;
 use crate::machine::moved::Remnant;
 use crate::machine::{CommitMachine, ControlEvent, Loss, MachineConfig};

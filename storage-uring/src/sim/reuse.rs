@@ -1,12 +1,12 @@
 //! What the files of new segments hold on the simulated device.
 
-use super::device::{blank_segment, Sim};
-use super::recovered::{Images, FREED};
-use super::violation::holds;
 use super::SEGMENT_BYTES;
-use crate::format::reuse::{Fingerprints, FINGERPRINT_BYTES};
+use super::device::{Sim, blank_segment};
+use super::recovered::{FREED, Images};
+use super::violation::holds;
+use crate::format::reuse::{FINGERPRINT_BYTES, Fingerprints};
 use crate::format::segment::SegmentHeader;
-use crate::format::{is_zero, ALIGN, SECTOR};
+use crate::format::{ALIGN, SECTOR, is_zero};
 use crate::machine::CommitMachine;
 use crate::recovery::{ImageSource, Window};
 

@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 
-use super::device::{segment_of, Sim, SimOptions};
+use super::Rng;
+use super::device::{Sim, SimOptions, segment_of};
 use super::plain::{Op, PlainLog, Tracked};
 use super::recovered::Recovered;
 use super::reuse::is_unwritten;
 use super::violation::holds;
-use super::Rng;
 use crate::error::{AppendError, CommitError};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::machine::{Action, ControlEvent, LogSeed, ReadBatch};

@@ -6,12 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::recovered::{freed_of, Images, FREED};
+use super::recovered::{FREED, Images, freed_of};
 use super::reuse::is_unwritten;
 use super::violation::holds;
 use super::{SEGMENT_BYTES, UUID};
 use crate::format::group::GroupHeader;
-use crate::format::segment::{SegmentHeader, SEGMENT_HEADER_BYTES};
+use crate::format::segment::{SEGMENT_HEADER_BYTES, SegmentHeader};
 use crate::recovery::SettleStep;
 
 /// The place and header of a durable commit group.

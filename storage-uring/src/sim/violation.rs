@@ -5,7 +5,7 @@
 
 use std::any::Any;
 use std::fmt;
-use std::panic::{catch_unwind, UnwindSafe};
+use std::panic::{UnwindSafe, catch_unwind};
 
 /// A broken invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use shard_executor::rt::{spawn_core, CoreSpec};
+use shard_executor::rt::{CoreSpec, spawn_core};
 use storage_uring::{
-    recover, Completion, LogKind, LogName, LogRef, RecoveredSet, Storage, StorageConfig,
+    Completion, LogKind, LogName, LogRef, RecoveredSet, Storage, StorageConfig, recover,
 };
 
 /// The time limit of every wait. It only ends a hang.

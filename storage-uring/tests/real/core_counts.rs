@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
-use shard_executor::rt::{spawn_core, CoreSpec};
+use shard_executor::rt::{CoreSpec, spawn_core};
 use storage_uring::{
     ControlEvent, LogRef, Placement, ReadError, Retention, Storage, StorageConfig,
 };
 
-use crate::common::{config, disk_dir, name, outcomes, payload, read_all, recovered, PATIENCE};
+use crate::common::{PATIENCE, config, disk_dir, name, outcomes, payload, read_all, recovered};
 
 const LOGS: u32 = 12;
 /// Records appended to each log in one run; enough for several segments on each core.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::{config, disk_dir, name, on_core, outcomes, payload, read_all, PATIENCE};
+use crate::common::{PATIENCE, config, disk_dir, name, on_core, outcomes, payload, read_all};
 use storage_uring::{LogError, SegmentZeros, SyncMethod};
 
 fn write_then_read_after_restart(sync: SyncMethod, zeros: SegmentZeros) {
@@ -38,10 +38,11 @@ fn write_then_read_after_restart(sync: SyncMethod, zeros: SegmentZeros) {
         for (shard, log) in logs.iter().enumerate() {
             assert_eq!(storage.durable_tail(*log), ROUNDS);
             let all = read_all(&storage, *log).await;
-            assert!(all
-                .iter()
-                .enumerate()
-                .all(|(i, record)| *record == payload(shard as u32, i as u64)));
+            assert!(
+                all.iter()
+                    .enumerate()
+                    .all(|(i, record)| *record == payload(shard as u32, i as u64))
+            );
         }
         let stats = storage.stats();
         assert_eq!(stats.machine.records, u64::from(SHARDS) * ROUNDS);
@@ -67,10 +68,11 @@ fn write_then_read_after_restart(sync: SyncMethod, zeros: SegmentZeros) {
                 let log = storage.open_log(&name(shard)).expect("opens");
                 let all = read_all(&storage, log).await;
                 assert_eq!(all.len() as u64, ROUNDS + start);
-                assert!(all
-                    .iter()
-                    .enumerate()
-                    .all(|(i, record)| *record == payload(shard, i as u64)));
+                assert!(
+                    all.iter()
+                        .enumerate()
+                        .all(|(i, record)| *record == payload(shard, i as u64))
+                );
                 let record = payload(shard, ROUNDS + start);
                 storage
                     .append(log, 1, 1_000, [record.as_slice()].into_iter(), 0)

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::common::{config, disk_dir, name, on_core, outcomes, read_all, PATIENCE};
+use crate::common::{PATIENCE, config, disk_dir, name, on_core, outcomes, read_all};
 use storage_uring::offline::Reader;
 use storage_uring::{
     AppendError, CommitError, ControlEvent, FaultEffect, FaultOp, FaultPlan, FaultRule, LogRef,
@@ -43,9 +43,10 @@ fn a_failed_flush_is_final_until_a_restart() {
             }
             storage.kick();
             let done = outcomes(&storage, 10).await;
-            assert!(done
-                .iter()
-                .all(|done| done.result == Err(CommitError::StorageFailed)));
+            assert!(
+                done.iter()
+                    .all(|done| done.result == Err(CommitError::StorageFailed))
+            );
             for _ in 0..5 {
                 let refused = storage.append(log, 1, 1, [&b"late"[..]].into_iter(), 0);
                 assert_eq!(refused, Err(AppendError::Failed));

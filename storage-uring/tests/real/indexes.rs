@@ -10,7 +10,7 @@ use storage_uring::datadir::Layout;
 use storage_uring::offline::{Editor, Keep, Reader};
 use storage_uring::{ControlEvent, ReadError, Storage};
 
-use crate::common::{config, disk_dir, name, on_core, outcomes, read_all, recovered, PATIENCE};
+use crate::common::{PATIENCE, config, disk_dir, name, on_core, outcomes, read_all, recovered};
 
 const RECORDS: u64 = 70;
 

@@ -387,7 +387,12 @@ fn rounds(variable: &str, of_the_suite: u64) -> u64 {
 fn report(what: &str, rounds: u64, book: &Book) {
     println!(
         "{what}: {rounds} kills ({} after the start, {} with reused segments), {} records and {} events acknowledged, {} unanswered operations, {} segments rewritten",
-        book.starts, book.kills_with_reuse, book.acked_records, book.events, book.unanswered, book.rewritten
+        book.starts,
+        book.kills_with_reuse,
+        book.acked_records,
+        book.events,
+        book.unanswered,
+        book.rewritten
     );
     assert!(book.acked_records > 0 && book.unanswered > 0);
     assert!(rounds < 8 || book.rewritten > 0, "segments are rewritten");

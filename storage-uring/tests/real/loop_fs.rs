@@ -48,7 +48,9 @@ impl LoopFs {
                 panic!("a {kind:?} in a file cannot be mounted: {why}")
             }
             Err(why) => {
-                eprintln!("SKIPPED: a {kind:?} in a file with {sector}-byte sectors cannot be mounted: {why}");
+                eprintln!(
+                    "SKIPPED: a {kind:?} in a file with {sector}-byte sectors cannot be mounted: {why}"
+                );
                 None
             }
         }

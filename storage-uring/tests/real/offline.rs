@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::common::{config, disk_dir, name, on_core, outcomes, payload, read_all};
 use storage_uring::datadir::{DataDir, Layout, SEQUENCE_MAX};
 use storage_uring::offline::Reader;
-use storage_uring::{recover, StorageError};
+use storage_uring::{StorageError, recover};
 
 const SIZES: [usize; 10] = [0, 1, 100, 4095, 4096, 4097, 8192, 65_536, 1 << 20, 1];
 

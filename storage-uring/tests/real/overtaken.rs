@@ -10,7 +10,7 @@ use storage_uring::offline::Reader;
 use storage_uring::{ReadError, RecoveryProgress, Storage};
 
 use crate::common::{config, disk_dir, name, on_core, outcomes, until};
-use crate::rewriting::{append, keep_little_of_the_busy_one, rounds, BUSY, SLOW};
+use crate::rewriting::{BUSY, SLOW, append, keep_little_of_the_busy_one, rounds};
 
 /// The shard that has the first three segments to itself, and keeps them.
 const KEPT: u32 = 2;

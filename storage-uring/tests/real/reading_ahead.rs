@@ -121,11 +121,7 @@ fn what_was_cut_meanwhile_is_never_handed_out() {
         outcomes(&storage, 1).await;
         append(&storage, log, 2, 1000).await;
         let end = read_on(&storage, log, at, usize::MAX, |offset| {
-            if offset < at + 10 {
-                1
-            } else {
-                2
-            }
+            if offset < at + 10 { 1 } else { 2 }
         })
         .await;
         assert_eq!(end, at + 1010);
@@ -134,11 +130,7 @@ fn what_was_cut_meanwhile_is_never_handed_out() {
         while places.iter().any(|at| *at < end) {
             for place in &mut places {
                 *place = read_on(&storage, log, *place, 1, |offset| {
-                    if offset < at + 10 {
-                        1
-                    } else {
-                        2
-                    }
+                    if offset < at + 10 { 1 } else { 2 }
                 })
                 .await;
             }

@@ -5,11 +5,11 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use shard_executor::rt::{sleep, spawn_core, CoreSpec};
+use shard_executor::rt::{CoreSpec, sleep, spawn_core};
 use storage_uring::datadir::Layout;
 use storage_uring::{ControlEvent, LogRef, Placement, Storage, StorageConfig};
 
-use crate::common::{config, disk_dir, name, outcomes, read_all, recovered, until, PATIENCE};
+use crate::common::{PATIENCE, config, disk_dir, name, outcomes, read_all, recovered, until};
 
 const LOGS: u32 = 2;
 const RECORDS: u64 = 16_000;
@@ -126,10 +126,12 @@ async fn repair(all: &[Storage], owner: &Storage) {
 
 async fn assert_whole(storage: &Storage) {
     for log in logs(storage) {
-        assert!(read_all(storage, log)
-            .await
-            .into_iter()
-            .eq((0..RECORDS).map(record)));
+        assert!(
+            read_all(storage, log)
+                .await
+                .into_iter()
+                .eq((0..RECORDS).map(record))
+        );
     }
 }
 

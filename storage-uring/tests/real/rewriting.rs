@@ -274,10 +274,12 @@ fn a_failed_sync_throws_the_new_file_away() {
         drop(storage);
         assert!(files(&path, ".fxs").len() <= 4, "only spares are left");
     });
-    assert!(Reader::open(dir.path(), 1)
-        .expect("opens")
-        .verify()
-        .is_clean());
+    assert!(
+        Reader::open(dir.path(), 1)
+            .expect("opens")
+            .verify()
+            .is_clean()
+    );
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use shard_executor::rt::{spawn_core, CoreSpec};
+use shard_executor::rt::{CoreSpec, spawn_core};
 use storage_uring::datadir::Layout;
 use storage_uring::{
     AppendError, CommitError, ControlEvent, LogRef, ReadError, ReserveUse, Storage, StorageConfig,
@@ -14,7 +14,7 @@ use storage_uring::{
 };
 
 use crate::common::{
-    config, disk_dir, name, on_core, outcomes, read_all, recovered, until, PATIENCE,
+    PATIENCE, config, disk_dir, name, on_core, outcomes, read_all, recovered, until,
 };
 use crate::loop_fs::{Kind, LoopFs};
 
@@ -53,10 +53,11 @@ fn sizes_come_back(kind: Kind, sector: u32) {
             }
             let all = read_all(&storage, log).await;
             assert_eq!(all.iter().map(Vec::len).collect::<Vec<_>>(), SIZES);
-            assert!(all
-                .iter()
-                .enumerate()
-                .all(|(number, found)| *found == record(number, found.len())));
+            assert!(
+                all.iter()
+                    .enumerate()
+                    .all(|(number, found)| *found == record(number, found.len()))
+            );
             storage.close().await.expect("closes");
         });
     }

@@ -3,18 +3,18 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use storage_uring::LogRef;
 use storage_uring::format::segment::SegmentHeader;
 use storage_uring::machine::{
     Action, CommitMachine, ControlEvent, LogSeed, MachineConfig, ReadySegment,
 };
-use storage_uring::recovery::images::{
-    recover_images, rewrite_image, ImageLog, ImageRecovery, Images,
-};
 use storage_uring::recovery::Damage;
+use storage_uring::recovery::images::{
+    ImageLog, ImageRecovery, Images, recover_images, rewrite_image,
+};
 use storage_uring::rewrite::RewriteFault;
 use storage_uring::sim::name;
 use storage_uring::sim::reuse::reused_segment;
-use storage_uring::LogRef;
 
 const UUID: [u8; 16] = [0x5a; 16];
 const SEGMENT_BYTES: u64 = 32 * 1024;

@@ -2,7 +2,7 @@
 
 use felix_uring::config::{Config, ServeArgs};
 
-use super::{assert_has, Site};
+use super::{Site, assert_has};
 
 #[test]
 fn the_default_data_directory_gives_way_only_while_it_has_no_logs() {
@@ -48,11 +48,12 @@ fn peer_tls_is_all_or_nothing() {
         &["internal-tls-ca", "internal-tls-cert and internal-tls-key"],
     );
     site.env("FELIX_INTERNAL_TLS_CA", &ca);
-    assert!(site
-        .load()
-        .expect("one from the environment")
-        .warnings
-        .is_empty());
+    assert!(
+        site.load()
+            .expect("one from the environment")
+            .warnings
+            .is_empty()
+    );
     site.set("client-cert", "/x");
     assert_has(
         &site.faults().join("\n"),

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use felix_uring::auth::SigningKey;
-use felix_uring::config::{load, ConfigErrors, Loaded, ServeArgs};
+use felix_uring::config::{ConfigErrors, Loaded, ServeArgs, load};
 use felix_uring::tls::{DevCa, IssueRequest};
 
 fn now_s() -> u64 {

@@ -1,6 +1,6 @@
 //! Beyond loopback, the admin port and etcd need credentials or a trusted network. Nothing here listens or connects.
 
-use super::{assert_has, Site};
+use super::{Site, assert_has};
 
 #[test]
 fn an_admin_port_beyond_loopback_needs_a_token() {

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{CommandFactory, Parser};
-use felix_uring::config::{reference, Config, CoreSelection, ServeArgs, SETTINGS};
+use felix_uring::config::{Config, CoreSelection, SETTINGS, ServeArgs, reference};
 
-use super::{assert_has, Site};
+use super::{Site, assert_has};
 
 #[test]
 fn flag_over_environment_over_file_over_default() {

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use felix_uring::config::{load, CoreSelection, ServeArgs, SyncMethod};
+use felix_uring::config::{CoreSelection, ServeArgs, SyncMethod, load};
 
-use super::{assert_has, now_s, Site};
+use super::{Site, assert_has, now_s};
 
 #[test]
 fn defaults_and_warnings_of_a_plain_broker() {

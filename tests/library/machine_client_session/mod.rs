@@ -14,12 +14,12 @@ use felix_uring::wire::client::{
     Answer, ClientOffer, ErrorCode, Features, Flags, Frame, FrameError, PublishOutcome, Refusal,
     Request, RetryClass, ServerOffer, ShardOwner, ToBroker,
 };
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::client_code;
 use felix_uring_protocol::machines::client_session::{
-    classify, classify_error, Incoming, OwedId, PublishReply, RefusedFrame, Reply, Requested,
-    StreamAction, StreamDirection, StreamLimits, StreamSession, Verdict, Written,
+    Incoming, OwedId, PublishReply, RefusedFrame, Reply, Requested, StreamAction, StreamDirection,
+    StreamLimits, StreamSession, Verdict, Written, classify, classify_error,
 };
-use felix_uring_protocol::machines::MonoTime;
 use proptest::prelude::*;
 
 /// The capability flags that the `felix-client` crate sends in its `auth` request.

@@ -12,12 +12,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::cache::CacheFailure;
 use felix_uring_protocol::machines::group::{
     DeadEntry, Delivered, Group, GroupAction, GroupLimits, GroupOp, GroupRefusal, GroupReply, Poll,
     Restored, SeekTo,
 };
-use felix_uring_protocol::machines::MonoTime;
 use storage_uring::sim;
 
 const LIMITS: GroupLimits = GroupLimits {

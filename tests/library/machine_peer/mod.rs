@@ -8,9 +8,10 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use felix_uring::ids::{CorrelationId, NodeId};
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::backoff::BackoffLimits;
 use felix_uring_protocol::machines::correlation::Family;
-use felix_uring_protocol::machines::handshake::{CloseCause, HandshakeFailure, HELLO_CORRELATION};
+use felix_uring_protocol::machines::handshake::{CloseCause, HELLO_CORRELATION, HandshakeFailure};
 use felix_uring_protocol::machines::outcome::{
     ForwardKind, NotSentCause, PeerCode, PeerError, SendResult, UnknownCause,
 };
@@ -18,7 +19,6 @@ use felix_uring_protocol::machines::peer::{
     Answer, ConnectionEpoch, LinkAction, LinkClose, LinkLimits, LinkPhase, LinkReport, PeerLink,
     Request, StreamSlot,
 };
-use felix_uring_protocol::machines::MonoTime;
 use proptest::prelude::*;
 
 type Reply = u32;

@@ -9,7 +9,7 @@ use quinn_udp::Transmit;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 
-use super::support::{Pair, CLIENT, SERVER};
+use super::support::{CLIENT, Pair, SERVER};
 
 /// Sends 1 MiB on a new connection, checks that no packet was declared lost, and returns the time taken.
 fn quick_transfer(pair: &mut Pair) -> Duration {
@@ -151,8 +151,9 @@ fn a_socket_that_refuses_everything_is_counted_and_nothing_hangs() {
     pair.world.pumps[CLIENT]
         .send(client, stream, Bytes::from(vec![3; 100_000]))
         .expect("send");
-    assert!(pair.world.run(Duration::from_secs(20), |w| !w.pumps[CLIENT]
-        .is_live(client)));
+    assert!(pair.world.run(Duration::from_secs(20), |w| {
+        !w.pumps[CLIENT].is_live(client)
+    }));
     let counters = pair.world.pumps[CLIENT].send_counters(pair.client_endpoint);
     assert!(counters.unreachable > 0);
     assert!(!counters.batching_off && !counters.ecn_off);

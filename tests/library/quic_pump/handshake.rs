@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::support::{connected, Pair, Tls, World, CLIENT, SERVER};
+use super::support::{CLIENT, Pair, SERVER, Tls, World, connected};
 use felix_uring::driver::quic::{
     CloseReason, PumpEvent, Refuser, ServerTls, Side, TransportSettings,
 };
@@ -73,9 +73,10 @@ fn a_hello_over_two_datagrams_is_understood_in_any_order() {
 fn a_client_with_other_protocols_only_is_refused_and_the_next_is_served() {
     let mut pair = Pair::new(1);
     pair.dial(&["other/1"]);
-    assert!(pair
-        .world
-        .run(LIMIT, |w| failure(&w.events[CLIENT]).is_some()));
+    assert!(
+        pair.world
+            .run(LIMIT, |w| failure(&w.events[CLIENT]).is_some())
+    );
     assert!(matches!(
         failure(&pair.world.events[CLIENT]),
         Some(CloseReason::TlsRefused {
@@ -103,9 +104,10 @@ fn a_strict_listener_refuses_clients_without_its_protocol() {
             ServerTls::Strict(tls.server(&["felix-internal/1"]))
         });
         pair.dial(&offered);
-        assert!(pair
-            .world
-            .run(LIMIT, |w| failure(&w.events[CLIENT]).is_some()));
+        assert!(
+            pair.world
+                .run(LIMIT, |w| failure(&w.events[CLIENT]).is_some())
+        );
         assert!(
             connected(&pair.world.events[SERVER]).is_none(),
             "{offered:?}"
@@ -138,9 +140,10 @@ fn a_missing_client_certificate_is_reported_on_both_sides() {
     let mut pair = Pair::with(1, TransportSettings::peer_link(), strict);
     let tls = pair.tls.client_with_certificate(&["felix-internal/1"]);
     pair.dial_with(tls);
-    assert!(pair
-        .world
-        .run(LIMIT, |w| connected(&w.events[SERVER]).is_some()));
+    assert!(
+        pair.world
+            .run(LIMIT, |w| connected(&w.events[SERVER]).is_some())
+    );
     let shown = pair.world.events[SERVER].iter().find_map(|e| match e {
         PumpEvent::Connected {
             peer_certificates,
@@ -160,17 +163,17 @@ fn dialling_a_dead_address_times_out() {
     let mut pair = Pair::new(1);
     pair.world.net.0.borrow_mut().loss = 1.0;
     pair.dial(&[]);
-    assert!(pair
-        .world
-        .run(Duration::from_secs(11), |w| failure(&w.events[CLIENT])
-            .is_some()));
+    assert!(pair.world.run(Duration::from_secs(11), |w| {
+        failure(&w.events[CLIENT]).is_some()
+    }));
     assert_eq!(
         failure(&pair.world.events[CLIENT]),
         Some(&CloseReason::TimedOut)
     );
-    assert!(pair
-        .world
-        .run(Duration::from_secs(20), |w| w.pumps[CLIENT].is_drained()));
+    assert!(
+        pair.world
+            .run(Duration::from_secs(20), |w| w.pumps[CLIENT].is_drained())
+    );
 }
 
 #[test]
@@ -178,9 +181,10 @@ fn an_untrusted_server_certificate_is_refused_by_us() {
     let mut pair = Pair::new(1);
     let other = Tls::new();
     pair.dial_with(other.client(&[]));
-    assert!(pair
-        .world
-        .run(LIMIT, |w| failure(&w.events[CLIENT]).is_some()));
+    assert!(
+        pair.world
+            .run(LIMIT, |w| failure(&w.events[CLIENT]).is_some())
+    );
     assert!(matches!(
         failure(&pair.world.events[CLIENT]),
         Some(CloseReason::TlsRefused {

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use felix_uring::driver::quic::{
-    client_config, CloseReason, ConnId, PumpEvent, Read, ServerSetup, SharedKeys, StreamError,
-    TransportSettings,
+    CloseReason, ConnId, PumpEvent, Read, ServerSetup, SharedKeys, StreamError, TransportSettings,
+    client_config,
 };
 
-use super::support::{connected, pump_config, Pair, Tls, World, CLIENT, SERVER};
+use super::support::{CLIENT, Pair, SERVER, Tls, World, connected, pump_config};
 
 fn closed(events: &[PumpEvent]) -> Vec<&CloseReason> {
     events
@@ -162,10 +162,9 @@ fn a_restarted_server_is_noticed_at_once_if_it_kept_its_keys() {
             .send(client, stream, Bytes::from(vec![1; 500]))
             .expect("send");
         let sent = pair.world.now;
-        assert!(pair
-            .world
-            .run(Duration::from_secs(20), |w| !closed(&w.events[CLIENT])
-                .is_empty()));
+        assert!(pair.world.run(Duration::from_secs(20), |w| {
+            !closed(&w.events[CLIENT]).is_empty()
+        }));
         assert_eq!(closed(&pair.world.events[CLIENT]), [&reason]);
         let noticed = pair.world.now - sent;
         assert!(noticed < bound, "kept {kept}: {noticed:?}");
@@ -226,14 +225,16 @@ fn closing_all_empties_the_pump() {
         !pair.world.pumps[SERVER].is_quiet(),
         "the closes must leave"
     );
-    assert!(pair
-        .world
-        .run(Duration::from_secs(1), |w| closed(&w.events[CLIENT]).len()
-            == 5));
+    assert!(
+        pair.world
+            .run(Duration::from_secs(1), |w| closed(&w.events[CLIENT]).len()
+                == 5)
+    );
     assert!(pair.world.pumps[SERVER].is_quiet());
-    assert!(pair
-        .world
-        .run(Duration::from_secs(10), |w| w.pumps[SERVER].is_drained()));
+    assert!(
+        pair.world
+            .run(Duration::from_secs(10), |w| w.pumps[SERVER].is_drained())
+    );
 }
 
 /// Returns a `Pair` whose server is core 0 of two, and the pump index and address of core 1, which no client dials.
@@ -359,10 +360,9 @@ fn closing_during_the_handshake_is_reported_once() {
     let client = pair.dial(&[]);
     let now = pair.world.now;
     pair.world.pumps[CLIENT].close(client, 0, b"", now);
-    assert!(pair.world.run(Duration::from_secs(10), |w| w
-        .pumps
-        .iter()
-        .all(|p| p.is_drained())));
+    assert!(pair.world.run(Duration::from_secs(10), |w| {
+        w.pumps.iter().all(|p| p.is_drained())
+    }));
     let ends: Vec<_> = pair.world.events[CLIENT]
         .iter()
         .map(|e| match e {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use felix_uring::driver::quic::{Read, TransportSettings};
 use quinn_proto::TransportConfig;
 
-use super::support::{NetState, Pair, CLIENT, SERVER};
+use super::support::{CLIENT, NetState, Pair, SERVER};
 
 const BYTES_PER_S: u32 = 3_000_000;
 

@@ -10,8 +10,8 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use felix_uring::driver::quic::{
-    client_config, ConnId, DatagramIo, EndpointId, EndpointSpec, Pump, PumpConfig, PumpEvent,
-    ServerSetup, ServerTls, SharedKeys, TransportSettings,
+    ConnId, DatagramIo, EndpointId, EndpointSpec, Pump, PumpConfig, PumpEvent, ServerSetup,
+    ServerTls, SharedKeys, TransportSettings, client_config,
 };
 use quinn_proto::TransportConfig;
 use quinn_udp::{EcnCodepoint, RecvMeta, Transmit};

@@ -7,7 +7,7 @@ use felix_uring::driver::quic::{
     ConnId, ConnStats, PumpEvent, Read, ReadEnd, StreamError, StreamId, TransportSettings,
 };
 
-use super::support::{Pair, World, CLIENT, SERVER};
+use super::support::{CLIENT, Pair, SERVER, World};
 
 fn pattern(offset: usize, len: usize) -> Bytes {
     (offset..offset + len)

@@ -2,7 +2,7 @@
 //! use an allocator that records each thread's largest allocation.
 
 use bytes::Bytes;
-use felix_uring::wire::internal::{decode_frame, FrameReader, Header, Kind, Payloads, ReadEvent};
+use felix_uring::wire::internal::{FrameReader, Header, Kind, Payloads, ReadEvent, decode_frame};
 
 use super::vectors::{frame_of, lines};
 use crate::allocator::largest_allocation;

@@ -3,9 +3,9 @@
 use bytes::{Bytes, BytesMut};
 use felix_uring::ids::{CorrelationId, Generation, Offset};
 use felix_uring::wire::internal::{
-    decode_frame, encode, encode_into, records_parts, refusal, BodyError, CacheOk, Credential,
-    DecodeError, EncodeError, ErrorCode, FatalReason, FrameReader, Handling, Header, Kind, Message,
-    Payloads, ReadEvent, Records, ReplicaLog, ShardRef, Text, HEADER_BYTES,
+    BodyError, CacheOk, Credential, DecodeError, EncodeError, ErrorCode, FatalReason, FrameReader,
+    HEADER_BYTES, Handling, Header, Kind, Message, Payloads, ReadEvent, Records, ReplicaLog,
+    ShardRef, Text, decode_frame, encode, encode_into, records_parts, refusal,
 };
 
 const LIMIT_BYTES: usize = 64 << 20;

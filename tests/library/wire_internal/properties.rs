@@ -4,9 +4,9 @@
 use bytes::Bytes;
 use felix_uring::ids::{CorrelationId, Generation, Offset};
 use felix_uring::wire::internal::{
-    decode_frame, encode, AckMode, Bootstrap, CacheOk, CacheOp, CacheOpKind, Credential, ErrorCode,
-    ForwardPublish, FrameReader, Handling, Hello, Message, NotLeader, Payloads, Rebuild, Records,
-    Refusal, ReplicaLog, ReplicateRefusal, ShardRef, Text,
+    AckMode, Bootstrap, CacheOk, CacheOp, CacheOpKind, Credential, ErrorCode, ForwardPublish,
+    FrameReader, Handling, Hello, Message, NotLeader, Payloads, Rebuild, Records, Refusal,
+    ReplicaLog, ReplicateRefusal, ShardRef, Text, decode_frame, encode,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;

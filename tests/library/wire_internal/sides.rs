@@ -2,8 +2,8 @@
 
 use felix_uring::ids::{CorrelationId, Offset};
 use felix_uring::wire::internal::{
-    decode_frame, on_answer_event, on_request_event, refusal, unsupported_kind_refusal,
-    AnswerFault, ErrorCode, Inbound, Kind, Message, ReadEvent, Retry, Role,
+    AnswerFault, ErrorCode, Inbound, Kind, Message, ReadEvent, Retry, Role, decode_frame,
+    on_answer_event, on_request_event, refusal, unsupported_kind_refusal,
 };
 
 use super::vectors::{frame_of, lines};

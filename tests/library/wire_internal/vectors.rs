@@ -6,16 +6,16 @@ use bytes::{Bytes, BytesMut};
 use felix_uring::ids::CorrelationId;
 use felix_uring::wire::internal::hex::{from_hex, to_hex};
 use felix_uring::wire::internal::{
-    batch_checksum, decode_frame, encode, encode_into, forward_publish_parts, json,
-    on_answer_event, on_request_event, publish_ok_frame, records_parts, refusal,
-    replicate_ok_frame, AnswerFault, BodyError, DecodeError, ErrorCode, FatalReason, FrameReader,
-    Hello, Inbound, Kind, Message, Payloads, ReadEvent, Role, Text,
+    AnswerFault, BodyError, DecodeError, ErrorCode, FatalReason, FrameReader, Hello, Inbound, Kind,
+    Message, Payloads, ReadEvent, Role, Text, batch_checksum, decode_frame, encode, encode_into,
+    forward_publish_parts, json, on_answer_event, on_request_event, publish_ok_frame,
+    records_parts, refusal, replicate_ok_frame,
 };
-use felix_uring::wire::routing::{key_hash, shard_for_key, Routing};
+use felix_uring::wire::routing::{Routing, key_hash, shard_for_key};
 use serde_json::Value;
 
 /// The objects of one vector file.
-pub fn lines(file: &str) -> impl Iterator<Item = Value> {
+pub fn lines(file: &str) -> impl Iterator<Item = Value> + use<> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/vectors")
         .join(file);

@@ -2,7 +2,7 @@
 
 use felix_uring::auth::SigningKey;
 
-use super::{on_etcd, warns, with_streams, Backups};
+use super::{Backups, on_etcd, warns, with_streams};
 use crate::manage::Operator;
 use crate::support::brokers::Brokers;
 

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::json;
 
-use super::{on_etcd, payloads, warns, with_streams, Backups};
+use super::{Backups, on_etcd, payloads, warns, with_streams};
 use crate::etcd::harness::{prepare, sleep_s, start};
 use crate::manage::Operator;
 use crate::support::brokers::{Brokers, FIRST};

@@ -5,7 +5,7 @@ use std::fs;
 use felix_uring::cluster::ShardedSpec;
 use serde_json::json;
 
-use super::{bounds, flip, next_second, payloads, warns, with_streams, Backups};
+use super::{Backups, bounds, flip, next_second, payloads, warns, with_streams};
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::{blob, call};
 use crate::support::faults::WallClock;
@@ -143,13 +143,15 @@ fn a_wrong_clock_spoils_neither_this_backup_nor_later_ones() {
     let backups = Backups::of(&brokers);
     clock.set_offset(5 * 86_400);
     let run_ahead = |line| {
-        assert!(backups
-            .command(line)
-            .envs(clock.env())
-            .output()
-            .unwrap()
-            .status
-            .success())
+        assert!(
+            backups
+                .command(line)
+                .envs(clock.env())
+                .output()
+                .unwrap()
+                .status
+                .success()
+        )
     };
     run_ahead("create");
     backups.run("list --max-age 1h");

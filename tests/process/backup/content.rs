@@ -1,13 +1,13 @@
 //! Tests what a stream or cache holds after it is restored from a backup.
 
-use felix_uring::cluster::{ShardedSpec, CACHE};
-use serde_json::{json, Value};
+use felix_uring::cluster::{CACHE, ShardedSpec};
+use serde_json::{Value, json};
 
-use super::{commit, next_second, poll, read, state_get, Backups};
+use super::{Backups, commit, next_second, poll, read, state_get};
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::{blob, call};
 use crate::support::replica_set::client;
-use crate::support::{within, PATIENCE};
+use crate::support::{PATIENCE, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn times_publishers_producers_state_and_versions_are_restored() {

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use felix_uring::wire::client::messages::StartAt;
 
-use super::{read, Backups, RECEIVED};
+use super::{Backups, RECEIVED, read};
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::call;
 use crate::support::command::{felix, run};
 use crate::support::replica_set::client;
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_truncated_or_missing_file_is_named_and_nothing_is_restored() {

@@ -8,7 +8,7 @@ use std::process::Command;
 use felix_uring::cluster::CACHE;
 use serde_json::json;
 
-use super::{read, Backups};
+use super::{Backups, read};
 use crate::support::brokers::Brokers;
 use crate::support::client::{blob, call};
 use crate::support::replica_set::client;

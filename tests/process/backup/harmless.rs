@@ -8,7 +8,7 @@ use std::time::UNIX_EPOCH;
 use felix_uring::cluster::CACHE;
 use serde_json::json;
 
-use super::{bounds, commit, flip, on_etcd, poll, read, state_get, warns, Backups};
+use super::{Backups, bounds, commit, flip, on_etcd, poll, read, state_get, warns};
 use crate::manage::Operator;
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::{blob, call};

@@ -21,14 +21,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::Blob;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::brokers::{scratch, Brokers};
+use crate::support::PATIENCE;
+use crate::support::brokers::{Brokers, scratch};
 use crate::support::client::{blob, call};
 use crate::support::command::{felix, run};
 use crate::support::replica_set::client;
-use crate::support::PATIENCE;
 
 const RECEIVED: &str = "felix_peer_received_bytes_total";
 

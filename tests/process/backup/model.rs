@@ -7,17 +7,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
 
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use super::{bounds, flip, payloads, Backups};
+use super::{Backups, bounds, flip, payloads};
 use crate::etcd::harness::start;
 use crate::manage::Operator;
 use crate::support::brokers::Brokers;
 use crate::support::client::{blob, call};
 use crate::support::command::run;
-use crate::support::faults::{number, Random};
+use crate::support::faults::{Random, number};
 use crate::support::replica_set::client;
-use crate::support::{within, PATIENCE};
+use crate::support::{PATIENCE, within};
 
 /// Retention trims this stream all the time.
 const BRIEF: &str = "stream/t1/default/brief";

@@ -7,17 +7,17 @@ use felix_uring::wire::client::PublishOutcome;
 use serde_json::json;
 use storage_uring::LogKind;
 
-use super::{on_etcd, read, with_streams, Backups};
+use super::{Backups, on_etcd, read, with_streams};
 use crate::clients::shell::succeeds;
 use crate::etcd::harness::start;
 use crate::manage::Operator;
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::{blob, call};
-use crate::support::command::{felix, run, Ran};
+use crate::support::command::{Ran, felix, run};
 use crate::support::replica_set::{
-    assert_replicas_equal, assign, client, replicated, wait_level, Log,
+    Log, assert_replicas_equal, assign, client, replicated, wait_level,
 };
-use crate::support::{eventually, within, PATIENCE};
+use crate::support::{PATIENCE, eventually, within};
 
 async fn publish(brokers: &Brokers, name: &str) -> u64 {
     let (_client, mut stream) = client(brokers, 0).await;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use felix_uring::cluster::ShardedSpec;
 
-use super::{bounds, on_etcd, with_streams, Backups};
+use super::{Backups, bounds, on_etcd, with_streams};
 use crate::support::brokers::Brokers;
 use crate::support::replica_set::client;
-use crate::support::{eventually, within, PATIENCE};
+use crate::support::{PATIENCE, eventually, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retention_waits_for_a_backup_that_is_slower_than_the_publishers() {

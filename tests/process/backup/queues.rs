@@ -7,16 +7,16 @@ use felix_uring::cluster::CACHE;
 use felix_uring::wire::internal::ReplicaLog;
 use felix_uring_protocol::backup::log_directory;
 use felix_uring_protocol::catalog::etcd::key::Name;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use super::races::{lease, wait_until_wanted};
-use super::{files_below, next_second, on_etcd, poll, warns, Backups};
+use super::{Backups, files_below, next_second, on_etcd, poll, warns};
 use crate::manage::Operator;
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::client::{blob, call, json_request, Client};
+use crate::support::client::{Client, blob, call, json_request};
 use crate::support::command::{felix, run};
 use crate::support::replica_set::client;
-use crate::support::{within, PATIENCE};
+use crate::support::{PATIENCE, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_queue_keeps_its_settings_and_its_expired_jobs() {

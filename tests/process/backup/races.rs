@@ -8,9 +8,9 @@ use std::process::Stdio;
 use felix_uring::ids::CorrelationId;
 use felix_uring::wire::internal::{BackupOp, BackupRequest, Extension, ReplicaLog};
 
-use super::{files_below, payloads, with_streams, Backups, RECEIVED};
+use super::{Backups, RECEIVED, files_below, payloads, with_streams};
 use crate::support::brokers::{Brokers, FIRST, SECOND};
-use crate::support::dialler::{shard, PeerClient};
+use crate::support::dialler::{PeerClient, shard};
 use crate::support::eventually;
 use crate::support::replica_set::{assign, client};
 

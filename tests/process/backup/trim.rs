@@ -2,9 +2,9 @@
 
 use serde_json::json;
 
-use super::{next_second, read, warns, Backups};
+use super::{Backups, next_second, read, warns};
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::client::{call, json_request, Client};
+use crate::support::client::{Client, call, json_request};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_hides_trimmed_records_and_says_which_backup_has_them() {

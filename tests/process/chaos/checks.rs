@@ -4,14 +4,14 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::clients::{Outcome, Session, BULK};
+use super::clients::{BULK, Outcome, Session};
 use super::{Chaos, Fault};
 use crate::etcd::harness::STREAMS;
 use crate::manage::Operator;
+use crate::support::PATIENCE;
 use crate::support::cache_client::CACHE;
 use crate::support::client::Way;
 use crate::support::command::{felix, run};
-use crate::support::PATIENCE;
 
 const SEGMENT_BYTES: u64 = 12 << 20;
 /// The segment being written, two that the core has ready, and a spare.

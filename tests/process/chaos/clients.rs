@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{Answer, Blob, PublishOutcome, ToClient};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use crate::etcd::harness::STREAMS;
 use crate::support::cache_client::CACHE;
-use crate::support::client::{json_request, subscribe_frame, Answers, Client, Stream, Way};
+use crate::support::client::{Answers, Client, Stream, Way, json_request, subscribe_frame};
 
 /// A stream of large records that retention trims.
 pub const BULK: &str = "bulk";

@@ -1,17 +1,17 @@
 //! The faults that fill, empty or damage a broker's disk, or move a replica to another.
 
-use super::checks::{require, until};
-use super::clients::{Outcome, Session, BULK};
 use super::Chaos;
+use super::checks::{require, until};
+use super::clients::{BULK, Outcome, Session};
 use crate::backup::peer_settings;
 use crate::etcd::harness::STREAMS;
 use crate::manage::{self, Operator};
 use crate::replication::damaged_replica::zero;
+use crate::support::PATIENCE;
 use crate::support::brokers::sum_of;
 use crate::support::cache_client::CACHE;
 use crate::support::client::Way;
 use crate::support::command::{felix, run};
-use crate::support::PATIENCE;
 
 /// The stream whose records get damaged.
 pub const DAMAGED: &str = "damaged";

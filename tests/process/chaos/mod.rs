@@ -20,17 +20,17 @@ use std::time::{Duration, Instant};
 use felix_uring::cluster::{EtcdSpec, ShardedSpec};
 
 use self::checks::until;
-use self::clients::{keep_working, BULK};
+use self::clients::{BULK, keep_working};
 use self::disks::DAMAGED;
-use self::operator::{Operator, LOG};
-use crate::etcd::harness::{declare, prepare, STREAMS};
+use self::operator::{LOG, Operator};
+use crate::etcd::harness::{STREAMS, declare, prepare};
 use crate::etcd::load::Load;
-use crate::support::brokers::{default_timeouts, Brokers};
+use crate::support::brokers::{Brokers, default_timeouts};
 use crate::support::cache_client::CACHE;
 use crate::support::client::Way;
-use crate::support::faults::{number, small_disk, Random, SmallDisk, WallClock};
+use crate::support::faults::{Random, SmallDisk, WallClock, number, small_disk};
 use crate::support::netns::Net;
-use crate::support::replica_set::{replicated, History};
+use crate::support::replica_set::{History, replicated};
 
 const MEMBERS: usize = 3;
 /// What a full disk has left: half of the brokers' `--reserve-bytes`.
@@ -330,7 +330,9 @@ impl<'a> Chaos<'a> {
                 pauses[count - 1]
             );
         }
-        println!("pauses include the time without a majority; all were in sync at most {slowest_healing:.1?} after it");
+        println!(
+            "pauses include the time without a majority; all were in sync at most {slowest_healing:.1?} after it"
+        );
         println!("not acknowledged: {:?}", self.load.failures());
         let acked = self.load.verify(&mut self.brokers);
         let longest = self.pauses.values().flatten().max().unwrap();

@@ -6,7 +6,7 @@ use storage_uring::LogKind;
 use crate::etcd::harness::STREAMS;
 use crate::support::brokers::Brokers;
 use crate::support::eventually;
-use crate::support::replica_set::{assign, status_of, History, Log};
+use crate::support::replica_set::{History, Log, assign, status_of};
 
 pub const LOG: Log = Log::of(LogKind::Stream, STREAMS[0]);
 

@@ -6,11 +6,11 @@ use felix_uring::auth::LEEWAY_S;
 use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{Answer, ToClient};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
-use crate::support::client::{json_request, Answers, Client, End, Stream};
-use crate::support::{within, PATIENCE};
+use crate::support::client::{Answers, Client, End, Stream, json_request};
+use crate::support::{PATIENCE, within};
 
 const FEATURES: u32 = 0xFB77_FFFF;
 const SUBSCRIPTION_LAGGED: u32 = 0x20_0000;

@@ -4,18 +4,18 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};
+use felix_uring::cluster::{NAMESPACE, ShardedSpec, TENANT};
 use felix_uring::ids::CorrelationId;
 use felix_uring::wire::client::messages::CounterAdd;
-use felix_uring::wire::client::{encode_message, Answer, RetryClass};
+use felix_uring::wire::client::{Answer, RetryClass, encode_message};
 use felix_uring::wire::internal::{CacheOp, CacheOpKind, Credential, ErrorCode, Message, Text};
 
 use crate::support::brokers::Brokers;
-use crate::support::cache_client::{CacheClient, Refused, CACHE};
-use crate::support::dialler::{shard, PeerClient, PeerStream};
+use crate::support::cache_client::{CACHE, CacheClient, Refused};
+use crate::support::dialler::{PeerClient, PeerStream, shard};
 use crate::support::owner::ScriptedOwner;
 use crate::support::replica_set::client;
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 /// A cache of eight shards, spread over both nodes and both of their cores.
 const WIDE: &str = "wide";

@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use felix_uring::cluster::CACHE;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::cache_client::CacheClient;
-use crate::support::client::{blob, call, Answers, Client, Stream};
-use crate::support::follower::{ScriptedFollower, RECORDS};
+use crate::support::client::{Answers, Client, Stream, blob, call};
+use crate::support::follower::{RECORDS, ScriptedFollower};
 use crate::support::owner::ScriptedOwner;
 use crate::support::replica_set::{client, replicated};
 

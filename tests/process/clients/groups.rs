@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};
+use felix_uring::cluster::{NAMESPACE, ShardedSpec, TENANT};
 use felix_uring::wire::client::messages::{GroupDescribe, StartAt};
-use felix_uring::wire::client::{encode_message, Answer, RetryClass};
+use felix_uring::wire::client::{Answer, RetryClass, encode_message};
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;
 use crate::support::group_client::{GroupClient, Refused};
-use crate::support::{within, PATIENCE};
+use crate::support::{PATIENCE, within};
 
 /// A stream whose four shards are spread over the two cores of one node.
 const WIDE: &str = "wide";

@@ -4,9 +4,9 @@ use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::wire::client::{Answer, RetryClass, ToClient};
 
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::client::{auth, code_and_class, publish_frame, refusal, Client, End};
+use crate::support::client::{Client, End, auth, code_and_class, publish_frame, refusal};
 use crate::support::dialler::raw_frame;
-use crate::support::{within, PATIENCE};
+use crate::support::{PATIENCE, within};
 
 fn json(text: &str) -> Vec<u8> {
     raw_frame(b"FLX1", 1, 0, text.len() as u32, text.as_bytes())

@@ -1,14 +1,14 @@
 //! Checks that a record's key selects the shard that stores it.
 
-use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};
+use felix_uring::cluster::{NAMESPACE, ShardedSpec, TENANT};
 use felix_uring::wire::client::{
     AckGranularity, AckRequest, Payloads, PublishBatch, PublishOutcome,
 };
-use felix_uring::wire::routing::{shard_for_key, Routing};
+use felix_uring::wire::routing::{Routing, shard_for_key};
 use storage_uring::LogKind;
 
 use crate::support::brokers::Brokers;
-use crate::support::replica_set::{client, replica_of, Log};
+use crate::support::replica_set::{Log, client, replica_of};
 
 const WIDE: &str = "wide";
 const SHARDS: u32 = 8;

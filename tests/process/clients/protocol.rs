@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::wire::client::Answer;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::client::{auth, json_frame, publish_frame, Client, End, Stream};
+use crate::support::client::{Client, End, Stream, auth, json_frame, publish_frame};
 
 async fn ask(stream: &mut Stream, message: &Value) -> Answer {
     stream.send(json_frame(message)).await;

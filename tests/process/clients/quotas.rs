@@ -1,7 +1,7 @@
 //! A tenant's quotas apply to its total over all brokers and cores. Metrics and `/usage` report its usage.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use felix_uring::cluster::{ShardedSpec, TENANT};
@@ -11,11 +11,11 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::support::brokers::{Brokers, FIRST, SECOND};
-use crate::support::cache_client::{CacheClient, CACHE};
-use crate::support::client::{refusal, Client};
-use crate::support::group_client::GroupClient;
 use crate::support::PATIENCE;
+use crate::support::brokers::{Brokers, FIRST, SECOND};
+use crate::support::cache_client::{CACHE, CacheClient};
+use crate::support::client::{Client, refusal};
+use crate::support::group_client::GroupClient;
 
 /// So low that any host reaches it. The simulator checks how closely a rate is held.
 const RATE: u64 = 200_000;

@@ -1,13 +1,13 @@
 //! Subscriptions that a client may have closed in silence are reclaimed before a limit refuses anything, and the checks
 //! fail while connections are refused.
 
-use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::Answer;
+use felix_uring::wire::client::messages::StartAt;
 
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::client::{subscribe_frame, Answers, Client, Events, Stream};
+use crate::support::client::{Answers, Client, Events, Stream, subscribe_frame};
 use crate::support::command::{felix, run};
-use crate::support::{eventually, within, PATIENCE};
+use crate::support::{PATIENCE, eventually, within};
 
 const RECLAIMED: &str = "felix_subscriptions_reclaimed_total";
 

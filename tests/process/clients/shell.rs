@@ -5,13 +5,13 @@ use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
 
 use felix_uring::cluster::ShardedSpec;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use crate::etcd::harness;
 use crate::manage::Operator;
 use crate::support::brokers::Brokers;
-use crate::support::command::{felix, run, Ran};
-use crate::support::{eventually, PATIENCE};
+use crate::support::command::{Ran, felix, run};
+use crate::support::{PATIENCE, eventually};
 
 /// One broker with the streams `one`, `two`, `four` and `six`, which have so many shards.
 fn start(flags: &[&str]) -> Brokers {

@@ -4,16 +4,16 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};
+use felix_uring::cluster::{NAMESPACE, ShardedSpec, TENANT};
 use felix_uring::wire::client::messages::{ErrorAnswer, PublishWidth, StartAt};
 use felix_uring::wire::client::{
-    encode_message, AckGranularity, AckRequest, Answer, Payloads, PublishBatch, PublishOutcome,
-    RetryClass, ToClient,
+    AckGranularity, AckRequest, Answer, Payloads, PublishBatch, PublishOutcome, RetryClass,
+    ToClient, encode_message,
 };
 
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::client::{publish_frame, refusal, subscribe_frame, Client, End, Stream};
-use crate::support::{within, PATIENCE};
+use crate::support::client::{Client, End, Stream, publish_frame, refusal, subscribe_frame};
+use crate::support::{PATIENCE, within};
 
 const MIB: usize = 1 << 20;
 

@@ -1,9 +1,9 @@
 //! Head trims on the wire.
 
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
-use crate::support::client::{json_request, Client, Stream};
+use crate::support::client::{Client, Stream, json_request};
 
 /// A QUIC stream that offers every feature, and may read, write and do `action`.
 async fn open(brokers: &Brokers, client: &Client, action: &str) -> Stream {

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::harness::{sleep_s, start};
 use crate::manage::Operator;
 use crate::support::brokers::default_timeouts;
-use crate::support::client::{json_request, Answers, Way};
+use crate::support::client::{Answers, Way, json_request};
 use crate::support::eventually;
 use crate::support::replica_set::replicated;
 

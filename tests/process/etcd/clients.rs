@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use felix_uring::cluster::{ClusterSpec, NAMESPACE, TENANT};
-use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::RetryClass;
-use serde_json::{json, Value};
+use felix_uring::wire::client::messages::StartAt;
+use serde_json::{Value, json};
 
 use super::harness::{fails_over, sleep_s, start};
 use crate::manage::Operator;
 use crate::support::brokers::Brokers;
-use crate::support::client::{auth, json_request, refusal, Answers, Client};
+use crate::support::client::{Answers, Client, auth, json_request, refusal};
 use crate::support::replica_set::replicated;
-use crate::support::{eventually, within, PATIENCE};
+use crate::support::{PATIENCE, eventually, within};
 
 const NAME: &str = "s0";
 

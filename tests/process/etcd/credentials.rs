@@ -8,13 +8,13 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 use std::thread::spawn;
 
-use felix_uring::cluster::{free_ports, EtcdMember, EtcdSpec};
+use felix_uring::cluster::{EtcdMember, EtcdSpec, free_ports};
 use felix_uring::tls::{DevCa, IssueRequest};
 
 use super::harness::{prepare, refused_start, sleep_s};
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 fn restart_etcd(brokers: &mut Brokers) {
     brokers.etcd_mut().members[0].kill();

@@ -9,7 +9,7 @@ use super::harness::{prepare, refused_start, sleep_s, start};
 use super::load::Load;
 use crate::replication::caught_up::wait_caught_up;
 use crate::support::command::{felix, run};
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 fn log_command(line: &str, dir: &Path) -> i32 {
     run(felix(&["log"]).args(line.split(' ')).arg(dir), PATIENCE).code()

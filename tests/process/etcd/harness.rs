@@ -9,9 +9,9 @@ use serde_json::Value;
 
 use crate::manage::Operator;
 use crate::support::brokers::Brokers;
-use crate::support::command::{felix, run, Ran};
+use crate::support::command::{Ran, felix, run};
 use crate::support::replica_set::replicated;
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 /// `quorum` streams of one shard. Node n leads stream n at first.
 pub const STREAMS: [&str; 5] = ["s0", "s1", "s2", "s3", "s4"];

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::harness::start;
 use crate::support::replica_set::{client, replicated};
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 const STREAM: &str = "lingering";
 const SENT_FRAMES: &str = "felix_replication_frames_total";

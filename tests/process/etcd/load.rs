@@ -10,11 +10,11 @@ use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
 use super::harness::STREAMS;
-use crate::support::brokers::{broker_program, Brokers};
-use crate::support::client::{code_and_class, Way};
+use crate::support::brokers::{Brokers, broker_program};
+use crate::support::client::{Way, code_and_class};
 use crate::support::command::run;
-use crate::support::replica_set::{status_of, Log};
-use crate::support::{eventually, PATIENCE};
+use crate::support::replica_set::{Log, status_of};
+use crate::support::{PATIENCE, eventually};
 
 /// The outcomes of the publishes to one stream.
 struct Ledger {

@@ -5,10 +5,10 @@ use std::process::Command;
 use felix_uring::cluster::EtcdSpec;
 
 use super::harness::prepare;
-use crate::support::brokers::Brokers;
-use crate::support::command::{felix, run, Ran};
-use crate::support::netns::Net;
 use crate::support::PATIENCE;
+use crate::support::brokers::Brokers;
+use crate::support::command::{Ran, felix, run};
+use crate::support::netns::Net;
 
 /// Runs `test` with one stopped broker and its open etcd, on a host of a private network.
 fn on_network(name: &str, test: impl FnOnce(Brokers) + Send) {

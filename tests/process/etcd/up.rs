@@ -6,9 +6,9 @@ use std::time::Instant;
 use felix_uring::cluster::{ChildProcess, ChildSpec};
 
 use super::harness::has_etcd;
-use crate::support::brokers::{scratch, small, BROKER};
+use crate::support::brokers::{BROKER, scratch, small};
 use crate::support::command::run;
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 #[test]
 fn the_printed_failover_works_also_at_a_second_start() {

@@ -7,7 +7,7 @@ use felix_uring::wire::client::{PublishOutcome, RetryClass};
 use felix_uring::wire::internal::ErrorCode;
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
-use crate::support::client::{code_and_class, publish_frame, Client, Stream};
+use crate::support::client::{Client, Stream, code_and_class, publish_frame};
 use crate::support::owner::ScriptedOwner;
 
 /// Sends the publishes in one write, so that the small ones share a packet. Their request ids count from 0.

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
 
+use crate::support::PATIENCE;
 use crate::support::brokers::{Brokers, SECOND};
 use crate::support::client::{Client, Stream};
 use crate::support::udp_relay::{Path, UdpRelay};
-use crate::support::PATIENCE;
 
 const RECORD_BYTES: usize = 8 << 10;
 const RECORDS: usize = 4;

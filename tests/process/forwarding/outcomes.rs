@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use felix_uring::wire::client::{PublishAck, PublishOutcome, RetryClass};
 use felix_uring::wire::internal::ErrorCode;
 
+use crate::support::PATIENCE;
 use crate::support::brokers::{Brokers, FIRST, SECOND};
-use crate::support::client::{code_and_class, refusal, Client};
+use crate::support::client::{Client, code_and_class, refusal};
 use crate::support::dialler::raw_frame;
 use crate::support::owner::ScriptedOwner;
-use crate::support::PATIENCE;
 
 const BOUND: usize = 8;
 

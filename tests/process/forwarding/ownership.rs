@@ -11,10 +11,10 @@ use felix_uring::wire::internal::{
     Records, ReplicaLog, Text,
 };
 
+use crate::support::PATIENCE;
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;
-use crate::support::dialler::{forward, shard, PeerClient};
-use crate::support::PATIENCE;
+use crate::support::dialler::{PeerClient, forward, shard};
 
 const LOGS: [ReplicaLog; 5] = [
     ReplicaLog::Stream,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use felix_uring::auth::LEEWAY_S;
-use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};
+use felix_uring::cluster::{NAMESPACE, ShardedSpec, TENANT};
 use felix_uring::ids::{CorrelationId, Generation};
 use felix_uring::wire::client::PublishOutcome;
 use felix_uring::wire::internal::{
@@ -19,8 +19,8 @@ use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
-use crate::support::client::{blob, call, publish_frame, refusal, Client};
-use crate::support::dialler::{frame, PeerClient, PeerStream};
+use crate::support::client::{Client, blob, call, publish_frame, refusal};
+use crate::support::dialler::{PeerClient, PeerStream, frame};
 use crate::support::now_s;
 
 /// A further stream that the first broker leads.

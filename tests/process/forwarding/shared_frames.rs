@@ -5,14 +5,14 @@ use std::time::Duration;
 use felix_uring::auth::LEEWAY_S;
 use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::ids::{CorrelationId, Generation};
-use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::PublishOutcome;
+use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::internal::{Credential, ErrorCode, Message, Payloads};
 use felix_uring_protocol::wire::internal::HandlePublishWriter;
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;
-use crate::support::dialler::{raw_frame, PeerClient, PeerStream};
+use crate::support::dialler::{PeerClient, PeerStream, raw_frame};
 use crate::support::now_s;
 use crate::support::owner::ScriptedOwner;
 

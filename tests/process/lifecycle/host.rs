@@ -4,10 +4,10 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::brokers::{scratch, Brokers, FIRST};
-use crate::support::client::Client;
-use crate::support::command::{felix, run, Ran};
 use crate::support::PATIENCE;
+use crate::support::brokers::{Brokers, FIRST, scratch};
+use crate::support::client::Client;
+use crate::support::command::{Ran, felix, run};
 
 const HOST_UNFIT: i32 = 6;
 const SYS_IO_URING_SETUP: u32 = 425;

@@ -8,11 +8,11 @@ use felix_uring::cluster::{Cluster, ShardedSpec};
 use felix_uring::wire::client::PublishOutcome;
 use storage_uring::LogKind;
 
-use crate::support::brokers::{scratch, Brokers, FIRST, SECOND};
-use crate::support::cache_client::{CacheClient, CACHE};
-use crate::support::command::{felix, run, Ran};
-use crate::support::replica_set::{assign, client, replica_of, wait_tail, Log};
 use crate::support::PATIENCE;
+use crate::support::brokers::{Brokers, FIRST, SECOND, scratch};
+use crate::support::cache_client::{CACHE, CacheClient};
+use crate::support::command::{Ran, felix, run};
+use crate::support::replica_set::{Log, assign, client, replica_of, wait_tail};
 
 const RELOADS: &str = "felix_catalog_reloads_total";
 const REFUSALS: &str = "felix_catalog_reload_errors_total";

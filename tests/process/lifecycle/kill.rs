@@ -11,8 +11,8 @@ use storage_uring::offline::Reader;
 use storage_uring::{LogKind, LogName};
 
 use crate::support::brokers::{Brokers, SECOND};
-use crate::support::client::{publish_frame, Answers, Client};
-use crate::support::{within, PATIENCE};
+use crate::support::client::{Answers, Client, publish_frame};
+use crate::support::{PATIENCE, within};
 
 /// Batches that a client keeps in flight.
 const WINDOW: usize = 48;

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use felix_uring::wire::client::messages::StartAt;
 
+use crate::support::PATIENCE;
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::Client;
-use crate::support::PATIENCE;
 
 /// The test stalls recovery by putting a named pipe in place of the core directory's `freed` file, which recovery
 /// reads.

@@ -10,10 +10,10 @@ use felix_uring::wire::client::{PublishOutcome, RetryClass, ToClient};
 use tokio::sync::Notify;
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
-use crate::support::client::{publish_frame, Client, Events, Stream};
+use crate::support::client::{Client, Events, Stream, publish_frame};
 use crate::support::owner::ScriptedOwner;
 use crate::support::udp_relay::{Path, UdpRelay};
-use crate::support::{within, PATIENCE};
+use crate::support::{PATIENCE, within};
 
 const ROUNDS: u64 = 3;
 const WINDOW: usize = 32;

@@ -3,13 +3,13 @@
 use felix_uring::wire::client::PublishOutcome;
 use tokio::runtime::Runtime;
 
-use super::{node, Operator, S0};
+use super::{Operator, S0, node};
 use crate::etcd::harness::start;
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, replicated};
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 /// Whether `status --check`, `cluster status --check` and each broker's `felix_problems` gauge report a healthy
 /// cluster.

@@ -7,7 +7,7 @@ use crate::etcd::harness::start;
 use crate::replication::damaged_replica::zero;
 use crate::support::brokers::Brokers;
 use crate::support::eventually;
-use crate::support::replica_set::{client, read_all, replicated, wait_open, Log};
+use crate::support::replica_set::{Log, client, read_all, replicated, wait_open};
 
 const RECORDS: usize = 10;
 

@@ -11,7 +11,7 @@ use super::{Operator, S0};
 use crate::etcd::harness::{prepare, refused_start, start};
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 fn copy(from: &Path, to: &Path) {
     if to.is_dir() {

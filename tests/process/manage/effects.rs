@@ -9,12 +9,12 @@ use serde_json::json;
 
 use super::{Operator, S0};
 use crate::etcd::harness::{has_etcd, start};
+use crate::support::PATIENCE;
 use crate::support::brokers::Brokers;
 use crate::support::client::json_request;
 use crate::support::command::{felix, run};
 use crate::support::faults::WallClock;
 use crate::support::replica_set::client;
-use crate::support::PATIENCE;
 
 const DAY_S: i64 = 86_400;
 const KEY: &str = "key = [{ kid = 'k1', x = '11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo' }]";

@@ -4,12 +4,12 @@ use std::net::{TcpListener, UdpSocket};
 
 use serde_json::Value;
 
-use super::checks::publish;
 use super::Operator;
+use super::checks::publish;
 use crate::etcd::harness::{prepare, start};
-use crate::support::brokers::Brokers;
-use crate::support::command::{felix, run, Ran};
 use crate::support::PATIENCE;
+use crate::support::brokers::Brokers;
+use crate::support::command::{Ran, felix, run};
 
 fn certs(brokers: &Brokers, line: &str) {
     let mut command = felix(&["certs", "--dir"]);

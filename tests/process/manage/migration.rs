@@ -7,7 +7,7 @@ use felix_uring::cluster::{EtcdSpec, LocalEtcd};
 use super::{Operator, S0};
 use crate::etcd::harness::{declare, fails_over, has_etcd, sleep_s, start};
 use crate::etcd::load::Load;
-use crate::support::brokers::{default_timeouts, Brokers, BROKER};
+use crate::support::brokers::{BROKER, Brokers, default_timeouts};
 use crate::support::eventually;
 
 fn restart_with(brokers: &mut Brokers, node: usize, catalog: impl Into<OsString>, load: &Load) {

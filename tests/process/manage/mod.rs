@@ -24,8 +24,8 @@ mod waits;
 use serde_json::Value;
 
 use crate::support::brokers::Brokers;
-use crate::support::command::{felix, run, Ran};
-use crate::support::{eventually, PATIENCE};
+use crate::support::command::{Ran, felix, run};
+use crate::support::{PATIENCE, eventually};
 
 const S0: &str = "stream/t1/default/s0";
 

@@ -6,14 +6,14 @@ use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::StartAt;
 use tokio::runtime::Runtime;
 
-use super::{node, Operator, S0};
+use super::{Operator, S0, node};
 use crate::etcd::harness::{prepare, start};
 use crate::etcd::load::Load;
 use crate::support::brokers::Brokers;
-use crate::support::cache_client::{CacheClient, CACHE};
+use crate::support::cache_client::{CACHE, CacheClient};
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, replicated};
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 /// A cluster under load in which node 0 leads 100 shards, one with a counter and one with a consumer group.
 fn busy() -> Option<(Brokers, Load)> {

@@ -3,16 +3,16 @@
 use std::time::{Duration, Instant};
 
 use felix_uring::wire::client::Blob;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use super::{node, Operator};
+use super::{Operator, node};
 use crate::etcd::harness::start;
 use crate::support::brokers::Brokers;
 use crate::support::client::call;
 use crate::support::command::{felix, run};
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, replicated};
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 const JOBS: &str = "stream/t1/default/jobs";
 

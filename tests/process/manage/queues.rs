@@ -1,6 +1,6 @@
 //! The queue settings of streams in `create`, `set`, `apply` and `list`, and how they keep older brokers out.
 
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use super::{Operator, S0};
 use crate::etcd::harness::start;

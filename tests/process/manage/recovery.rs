@@ -2,16 +2,16 @@
 
 use std::process::Command;
 
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 use storage_uring::LogKind;
 use tokio::runtime::Runtime;
 
-use super::{node, Operator, S0};
+use super::{Operator, S0, node};
 use crate::etcd::harness::start;
 use crate::etcd::load::Load;
 use crate::support::brokers::Brokers;
-use crate::support::replica_set::{client, equal_replicas, tail_of, Log};
-use crate::support::{eventually, PATIENCE};
+use crate::support::replica_set::{Log, client, equal_replicas, tail_of};
+use crate::support::{PATIENCE, eventually};
 
 #[test]
 fn a_shard_waits_for_its_leader_or_an_in_sync_replica_to_return() {

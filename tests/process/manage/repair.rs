@@ -6,19 +6,19 @@ use std::time::{Duration, Instant};
 use felix_uring::wire::client::PublishOutcome;
 use tokio::runtime::Runtime;
 
-use super::{node, Operator, S0};
+use super::{Operator, S0, node};
 use crate::backup::peer_settings;
 use crate::etcd::harness::{fails_over, prepare, start};
 use crate::etcd::load::Load;
 use crate::replication::damaged_replica::zero;
 use crate::support::brokers::Brokers;
-use crate::support::cache_client::{CacheClient, CACHE};
+use crate::support::cache_client::{CACHE, CacheClient};
 use crate::support::client::code_and_class;
 use crate::support::command::{felix, run};
 use crate::support::faults::small_disk;
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, read_all, replicated};
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 use crate::verify::command;
 
 async fn publish_all(brokers: &Brokers, node: usize, records: impl Iterator<Item = Vec<u8>>) {
@@ -105,12 +105,14 @@ fn deleting_one_log_by_hand_leaves_the_other_shards_alone() {
     // The only replica of the stream `alone` shares a data directory with the deleted log, and must be unaffected.
     Operator::of(&brokers).wait_healthy();
     assert_eq!(brokers.shard("alone").leader, 0);
-    assert!(!brokers
-        .cluster
-        .node(0)
-        .data_dir()
-        .join("disowned-shards")
-        .exists());
+    assert!(
+        !brokers
+            .cluster
+            .node(0)
+            .data_dir()
+            .join("disowned-shards")
+            .exists()
+    );
     load.verify(&mut brokers);
 }
 
@@ -241,9 +243,10 @@ fn zeroed_blocks_on_every_replica_are_repaired_and_close_no_new_shard() {
     assert_eq!(brokers.shard("s0").leader, 0);
     assert!(brokers.metric(0, "felix_repaired_records_total") < 5.0);
     let read = runtime.block_on(read_all(&brokers, 0, "s0", 60));
-    assert!(read
-        .iter()
-        .all(|(offset, bytes)| *bytes == record(*offset as usize)));
+    assert!(
+        read.iter()
+            .all(|(offset, bytes)| *bytes == record(*offset as usize))
+    );
     // The damage does not reappear after a restart.
     brokers.kill(0);
     brokers.start_all();

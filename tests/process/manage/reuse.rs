@@ -5,7 +5,7 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
 use felix_uring::cluster::ShardedSpec;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use super::undo::try_publish;
@@ -120,9 +120,11 @@ fn a_removal_is_done_only_when_no_broker_can_acknowledge_writes() {
     };
     waits(&format!("remove {S0} --now"));
     waits(&format!("create {S0} --replicas 1"));
-    assert!(operator.wait_attention("removal_pending")["detail"]
-        .to_string()
-        .contains("node-2"));
+    assert!(
+        operator.wait_attention("removal_pending")["detail"]
+            .to_string()
+            .contains("node-2")
+    );
     operator.is_refused(&format!("status --shard {S0}/0"), 2, "there is no shard");
     for declared in operator.json("status")["declared"].as_array().unwrap() {
         let name = declared["name"].as_str().unwrap();

@@ -9,9 +9,9 @@ use crate::etcd::harness::{declare, prepare};
 use crate::etcd::load::Load;
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
-use crate::support::faults::{small_disk, SmallDisk};
+use crate::support::faults::{SmallDisk, small_disk};
 use crate::support::replica_set::assign;
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 const STALLED: &str = "felix_storage_stalled_cores";
 

@@ -1,7 +1,7 @@
 //! Tests the commands that change a tenant's token keys and quotas, suspend the tenant, or revoke its tokens.
 
 use felix_uring::auth::SigningKey;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use super::Operator;
 use crate::etcd::harness::start;

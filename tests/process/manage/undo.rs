@@ -7,12 +7,12 @@ use tokio::runtime::Runtime;
 use super::{Operator, S0};
 use crate::etcd::harness::{prepare, start};
 use crate::support::brokers::Brokers;
-use crate::support::cache_client::{CacheClient, CACHE};
+use crate::support::cache_client::{CACHE, CacheClient};
 use crate::support::command::{felix, run};
 use crate::support::faults::small_disk;
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, read_all, replicated};
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 const S1: &str = "stream/t1/default/s1";
 

@@ -8,12 +8,12 @@ use felix_uring::tls::{DevCa, IssueRequest, IssuedCert};
 use felix_uring::wire::client::RetryClass;
 use time::OffsetDateTime;
 
-use crate::support::brokers::{scratch, Brokers, FIRST, SECOND};
-use crate::support::client::{refusal, Client};
-use crate::support::command::{felix, run, Ran};
+use crate::support::PATIENCE;
+use crate::support::brokers::{Brokers, FIRST, SECOND, scratch};
+use crate::support::client::{Client, refusal};
+use crate::support::command::{Ran, felix, run};
 use crate::support::owner::ScriptedOwner;
 use crate::support::transport::Identity;
-use crate::support::PATIENCE;
 
 fn read_ca(brokers: &Brokers) -> DevCa {
     let read = |path: PathBuf| std::fs::read_to_string(path).expect("a file of the authority");

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use crate::support::brokers::{Brokers, SECOND};
 use crate::support::client::{Client, Stream};
-use crate::support::dialler::{hello, PeerClient};
+use crate::support::dialler::{PeerClient, hello};
 use crate::support::owner::ScriptedOwner;
 use crate::support::udp_relay::{Path, UdpRelay};
-use crate::support::{eventually, within, PATIENCE};
+use crate::support::{PATIENCE, eventually, within};
 
 const CLOSED: &str = "felix_connections_closed_total{";
 const OPENED: &str = "felix_connections_opened_total{";

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
 
-use crate::support::brokers::{small, Brokers, FIRST, SECOND};
-use crate::support::client::{refusal, Client, Stream};
-use crate::support::command::{felix, run};
 use crate::support::PATIENCE;
+use crate::support::brokers::{Brokers, FIRST, SECOND, small};
+use crate::support::client::{Client, Stream, refusal};
+use crate::support::command::{felix, run};
 
 const IN_FLIGHT: usize = 10;
 

@@ -3,24 +3,24 @@
 //! all run at once. The broker must send nothing but `Hello` until it gets a valid answer.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use felix_uring::cluster::ShardedSpec;
 use felix_uring::ids::{CorrelationId, Generation, Offset};
-use felix_uring::tls::{DevCa, IssueRequest, CLIENT_ALPN, INTERNAL_ALPN};
+use felix_uring::tls::{CLIENT_ALPN, DevCa, INTERNAL_ALPN, IssueRequest};
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
 use felix_uring::wire::internal::{
-    decode_body, ErrorCode, FrameReader, Hello, Message, NotLeader, ReadEvent, Refusal, Text,
+    ErrorCode, FrameReader, Hello, Message, NotLeader, ReadEvent, Refusal, Text, decode_body,
 };
 use time::{Duration as Span, OffsetDateTime};
 
+use crate::support::PATIENCE;
 use crate::support::brokers::Brokers;
 use crate::support::client::Client;
 use crate::support::dialler::{frame, hello, raw_frame};
-use crate::support::transport::{listen, Identity};
-use crate::support::PATIENCE;
+use crate::support::transport::{Identity, listen};
 
 const MAGIC: &[u8; 4] = b"FLXI";
 /// The correlation id of `Hello`.
@@ -231,7 +231,7 @@ impl Combination {
             Cert::Own | Cert::TwoNames => {}
             Cert::TrustsOthers => return Some("certificate_refused: "),
             Cert::ForeignCa | Cert::Expired | Cert::NotYetValid | Cert::OtherNode => {
-                return Some("peer_certificate_invalid: ")
+                return Some("peer_certificate_invalid: ");
             }
         }
         match self.reply {

@@ -11,9 +11,9 @@ use felix_uring::wire::internal::{ErrorCode, Message};
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;
-use crate::support::dialler::{forward, frame, shard, PeerClient};
+use crate::support::dialler::{PeerClient, forward, frame, shard};
 use crate::support::owner::ScriptedOwner;
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 const MIB: usize = 1 << 20;
 
@@ -44,9 +44,11 @@ async fn small_forwards_pass_large_ones_on_the_same_link() {
     let mut small = client.stream(&token).await;
     small.start_publish(SECOND, &[b"small"]).await;
     let passing = owner.next().await;
-    assert!(unanswered
-        .iter()
-        .all(|large| large.stream != passing.stream));
+    assert!(
+        unanswered
+            .iter()
+            .all(|large| large.stream != passing.stream)
+    );
     passing.stored_at(0).await;
     let ack = small.answers.ack().await;
     assert!(

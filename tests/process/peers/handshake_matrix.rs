@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use felix_uring::ids::CorrelationId;
-use felix_uring::tls::{DevCa, IssueRequest, CLIENT_ALPN, INTERNAL_ALPN};
+use felix_uring::tls::{CLIENT_ALPN, DevCa, INTERNAL_ALPN, IssueRequest};
 use felix_uring::wire::internal::{ErrorCode, Kind, Message};
 use time::{Duration as Span, OffsetDateTime};
 
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::dialler::{forward, frame, hello, raw_frame, shard, PeerClient, PeerStream};
+use crate::support::dialler::{PeerClient, PeerStream, forward, frame, hello, raw_frame, shard};
 use crate::support::transport::Identity;
-use crate::support::{within, PATIENCE};
+use crate::support::{PATIENCE, within};
 
 const MAGIC: &[u8; 4] = b"FLXI";
 

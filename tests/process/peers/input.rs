@@ -6,8 +6,8 @@ use felix_uring::wire::internal::{ErrorCode, Kind, Message};
 
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::Client;
-use crate::support::dialler::{forward, frame, hello, raw_frame, shard, PeerClient, PeerStream};
-use crate::support::{within, PATIENCE};
+use crate::support::dialler::{PeerClient, PeerStream, forward, frame, hello, raw_frame, shard};
+use crate::support::{PATIENCE, within};
 
 const MAGIC: &[u8; 4] = b"FLXI";
 

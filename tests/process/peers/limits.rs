@@ -7,7 +7,7 @@ use felix_uring::tls::INTERNAL_ALPN;
 
 use crate::support::brokers::Brokers;
 use crate::support::dialler::PeerClient;
-use crate::support::{within, PATIENCE};
+use crate::support::{PATIENCE, within};
 
 const LIMITED: &str = "felix_handshakes_failed_total{reason=\"peer_limit\"}";
 

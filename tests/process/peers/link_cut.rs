@@ -9,10 +9,10 @@ use felix_uring::cluster::ClusterError;
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
 
+use crate::support::PATIENCE;
 use crate::support::brokers::{Brokers, SECOND};
 use crate::support::client::{Client, Stream};
 use crate::support::netns::Net;
-use crate::support::PATIENCE;
 
 const INGRESS: usize = 0;
 const OWNER: usize = 1;

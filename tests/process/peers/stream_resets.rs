@@ -3,13 +3,13 @@
 
 use felix_uring::ids::{CorrelationId, Offset};
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
-use felix_uring::wire::internal::{decode_body, FrameReader, Hello, Message, ReadEvent, Text};
+use felix_uring::wire::internal::{FrameReader, Hello, Message, ReadEvent, Text, decode_body};
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
-use crate::support::client::{code_and_class, Client};
-use crate::support::dialler::{forward, frame, hello, shard, PeerClient, PeerStream};
+use crate::support::client::{Client, code_and_class};
+use crate::support::dialler::{PeerClient, PeerStream, forward, frame, hello, shard};
 use crate::support::transport::listen_as_peer;
-use crate::support::{within, PATIENCE};
+use crate::support::{PATIENCE, within};
 
 const FAULTS: &str = "felix_internal_faults_total";
 const CLOSED: &str = "felix_connections_closed_total";

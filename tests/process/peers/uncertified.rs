@@ -16,7 +16,7 @@ use felix_uring_protocol::wire::internal::{
 use quinn::crypto::rustls::QuicClientConfig;
 
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::dialler::{forward, frame, hello, shard, PeerStream};
+use crate::support::dialler::{PeerStream, forward, frame, hello, shard};
 use crate::support::replica_set::client;
 
 const ID: CorrelationId = CorrelationId(1);

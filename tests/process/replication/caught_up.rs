@@ -5,10 +5,10 @@ use std::time::Duration;
 use storage_uring::LogKind;
 
 use crate::support::brokers::Brokers;
-use crate::support::command::{felix, run, Ran};
-use crate::support::replica_set::{client, replicated, status_of, wait_level, wait_open, Log};
+use crate::support::command::{Ran, felix, run};
+use crate::support::replica_set::{Log, client, replicated, status_of, wait_level, wait_open};
 use crate::support::udp_relay::{Path, UdpRelay};
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 const NAME: &str = "kept";
 const LOG: Log = Log::of(LogKind::Stream, NAME);

@@ -3,14 +3,14 @@
 use felix_uring::wire::client::RetryClass;
 use storage_uring::LogKind;
 
+use crate::support::PATIENCE;
 use crate::support::brokers::Brokers;
 use crate::support::cache_client::CacheClient;
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{
-    assert_replicas_equal, assign, client, equal_replicas, replicated, status_of, wait_level,
-    wait_open, wait_tail, Log,
+    Log, assert_replicas_equal, assign, client, equal_replicas, replicated, status_of, wait_level,
+    wait_open, wait_tail,
 };
-use crate::support::PATIENCE;
 
 const STREAM: &str = "kept";
 const CACHE: &str = crate::support::cache_client::CACHE;

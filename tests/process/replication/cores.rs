@@ -5,12 +5,12 @@ use std::time::Instant;
 use felix_uring::wire::client::PublishOutcome;
 use storage_uring::LogKind;
 
+use crate::support::PATIENCE;
 use crate::support::brokers::Brokers;
 use crate::support::client::publish_frame;
 use crate::support::replica_set::{
-    client, equal_replicas, read_all, replicated, status_of, wait_open, Log,
+    Log, client, equal_replicas, read_all, replicated, status_of, wait_open,
 };
-use crate::support::PATIENCE;
 
 const STREAMS: usize = 48;
 

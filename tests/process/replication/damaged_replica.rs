@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use storage_uring::LogKind;
 
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::cache_client::{CacheClient, CACHE};
+use crate::support::cache_client::{CACHE, CacheClient};
 use crate::support::replica_set::{
-    assert_replicas_equal, client, equal_replicas, read_all, replicated, wait_open, wait_tail, Log,
+    Log, assert_replicas_equal, client, equal_replicas, read_all, replicated, wait_open, wait_tail,
 };
 use crate::verify::command;
 

@@ -5,9 +5,9 @@ use felix_uring::wire::client::PublishOutcome;
 use storage_uring::LogKind;
 
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::cache_client::{CacheClient, CACHE};
-use crate::support::replica_set::{assign, client, wait_open, wait_open_at, Log};
-use crate::support::{within, PATIENCE};
+use crate::support::cache_client::{CACHE, CacheClient};
+use crate::support::replica_set::{Log, assign, client, wait_open, wait_open_at};
+use crate::support::{PATIENCE, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_replicas_acknowledge_neither_records_nor_counters_from_one_disk() {

@@ -1,10 +1,10 @@
 //! A scripted leader sends golden vectors to a real follower, for all five kinds of main and companion logs.
 
 use felix_uring::ids::CorrelationId;
-use felix_uring::wire::internal::{encode, ErrorCode, ReplicaLog};
+use felix_uring::wire::internal::{ErrorCode, ReplicaLog, encode};
 
 use super::scripted_leader::{
-    ask, bootstrap, outcome, rebuild, records, send_vector, vector, Site, LOGS,
+    LOGS, Site, ask, bootstrap, outcome, rebuild, records, send_vector, vector,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

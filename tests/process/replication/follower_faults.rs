@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use felix_uring::wire::internal::{encode, ErrorCode, Message, ReplicaLog};
+use felix_uring::wire::internal::{ErrorCode, Message, ReplicaLog, encode};
 
-use super::scripted_leader::{ask, outcome, records, Site};
+use super::scripted_leader::{Site, ask, outcome, records};
 use crate::support::dialler::PeerStream;
 use crate::support::eventually;
 

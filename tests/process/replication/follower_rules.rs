@@ -1,10 +1,10 @@
 //! Which records a follower discards or keeps on a rebuild, bootstrap or conflict, tested with a scripted leader.
 
 use felix_uring::wire::internal::ErrorCode::{LogConflict, Malformed};
-use felix_uring::wire::internal::{encode, Message, ReplicaLog};
+use felix_uring::wire::internal::{Message, ReplicaLog, encode};
 use felix_uring_protocol::wire::internal::{BatchAnswer, Extension, LogBatch, MultiRecordsWriter};
 
-use super::scripted_leader::{ask, bootstrap, outcome, rebuild, records, Site, GENERATION as G};
+use super::scripted_leader::{GENERATION as G, Site, ask, bootstrap, outcome, rebuild, records};
 use crate::support::dialler::raw_frame;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,14 +8,14 @@ use felix_uring::wire::client::answers::CursorErrorReason;
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{Answer, PublishOutcome, RetryClass};
 
+use crate::support::PATIENCE;
 use crate::support::brokers::Brokers;
-use crate::support::client::{refusal, subscribe_frame, Client, Stream};
+use crate::support::client::{Client, Stream, refusal, subscribe_frame};
 use crate::support::follower::{
-    ScriptedFollower, Shipped, BOOTSTRAP, FENCED_EPOCH, LOG_CONFLICT, LOG_GAP, MALFORMED, REBUILD,
-    RECORDS, STALE_ROUTE, STORAGE_FAILED,
+    BOOTSTRAP, FENCED_EPOCH, LOG_CONFLICT, LOG_GAP, MALFORMED, REBUILD, RECORDS, STALE_ROUTE,
+    STORAGE_FAILED, ScriptedFollower, Shipped,
 };
 use crate::support::replica_set::assign;
-use crate::support::PATIENCE;
 
 /// A stream of three replicas led by node 0.
 const COPIED: &str = "copied";
@@ -250,9 +250,11 @@ async fn each_answer_does_what_the_table_says() {
     assert_eq!(halted[0]["reason"], "diverged");
     assert_eq!(halted[0]["node"], "node-3");
     assert_eq!(halted[0]["log"], "stream");
-    assert!(halted[0]["remedy"]
-        .as_str()
-        .is_some_and(|text| !text.is_empty()));
+    assert!(
+        halted[0]["remedy"]
+            .as_str()
+            .is_some_and(|text| !text.is_empty())
+    );
     rebuild.ok(0).await;
     let mut copied: Vec<String> = Vec::new();
     while copied.len() < 3 {

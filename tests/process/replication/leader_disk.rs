@@ -4,8 +4,8 @@ use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
 
 use crate::support::brokers::Brokers;
-use crate::support::client::{refusal, Stream};
-use crate::support::follower::{ScriptedFollower, RECORDS};
+use crate::support::client::{Stream, refusal};
+use crate::support::follower::{RECORDS, ScriptedFollower};
 use crate::support::replica_set::{client, replicated};
 
 const COPIED: &str = "copied";

@@ -9,14 +9,14 @@ use felix_uring::wire::client::PublishOutcome;
 use serde_json::Value;
 use storage_uring::LogKind;
 
+use crate::support::PATIENCE;
 use crate::support::brokers::Brokers;
 use crate::support::client::Client;
 use crate::support::command::{felix, run};
 use crate::support::replica_set::{
-    assert_replicas_equal, assign, client, read_all, replicated, status_of, wait_level, wait_open,
-    wait_open_at, Log,
+    Log, assert_replicas_equal, assign, client, read_all, replicated, status_of, wait_level,
+    wait_open, wait_open_at,
 };
-use crate::support::PATIENCE;
 
 const NAME: &str = "kept";
 const LOG: Log = Log::of(LogKind::Stream, NAME);

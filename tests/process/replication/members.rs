@@ -6,10 +6,10 @@ use felix_uring::wire::client::{Answer, RetryClass};
 use storage_uring::LogKind;
 
 use crate::support::brokers::Brokers;
-use crate::support::client::{subscribe_frame, Stream};
+use crate::support::client::{Stream, subscribe_frame};
 use crate::support::replica_set::{
-    assert_replicas_equal, assign, client, read_all, replica_of, replicated, wait_level, wait_open,
-    Log,
+    Log, assert_replicas_equal, assign, client, read_all, replica_of, replicated, wait_level,
+    wait_open,
 };
 
 const NAME: &str = "moved";

@@ -6,7 +6,7 @@ use storage_uring::LogKind;
 
 use super::damaged_replica::zero;
 use crate::support::brokers::Brokers;
-use crate::support::replica_set::{assert_replicas_equal, client, replicated, wait_open, Log};
+use crate::support::replica_set::{Log, assert_replicas_equal, client, replicated, wait_open};
 use crate::support::udp_relay::{Path, UdpRelay};
 
 const FAR: &str = "far";

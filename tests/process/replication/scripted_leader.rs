@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use felix_uring::ids::{CorrelationId, Generation, Offset};
 use felix_uring::wire::internal::{
-    decode_frame, Bootstrap, ErrorCode, Message, Payloads, Rebuild, Records, ReplicaLog, ShardRef,
-    Text,
+    Bootstrap, ErrorCode, Message, Payloads, Rebuild, Records, ReplicaLog, ShardRef, Text,
+    decode_frame,
 };
 
+use crate::support::PATIENCE;
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
 use crate::support::dialler::{PeerClient, PeerStream};
 use crate::support::follower::golden;
-use crate::support::PATIENCE;
 
 pub const GENERATION: u64 = 7;
 

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use felix_uring::wire::client::messages::StartAt;
 use storage_uring::LogKind;
 
+use crate::support::PATIENCE;
 use crate::support::acked::keep_publishing;
 use crate::support::brokers::Brokers;
 use crate::support::client::Stream;
 use crate::support::replica_set::{
-    assert_replicas_equal, assign, client, replicated, tail_of, wait_level, Log,
+    Log, assert_replicas_equal, assign, client, replicated, tail_of, wait_level,
 };
-use crate::support::PATIENCE;
 
 /// A stream of one shard with three replicas, led by node 0 at first.
 const COPIED: &str = "copied";

@@ -2,18 +2,18 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use felix_uring::auth::{SigningKey, LEEWAY_S};
+use felix_uring::auth::{LEEWAY_S, SigningKey};
 use felix_uring::cluster::{ShardedSpec, TENANT};
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{Answer, ToClient};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use crate::manage::Operator;
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::cache_client::{CacheClient, CACHE};
-use crate::support::client::{json_frame, json_request, Answers, Client, End, Stream};
+use crate::support::cache_client::{CACHE, CacheClient};
+use crate::support::client::{Answers, Client, End, Stream, json_frame, json_request};
 use crate::support::group_client::GroupClient;
-use crate::support::{now_s, within, PATIENCE};
+use crate::support::{PATIENCE, now_s, within};
 
 const SUBJECT: &str = "process-tests";
 /// The life of a token whose expiry a test waits for. The test has to open its streams meanwhile.
@@ -365,10 +365,12 @@ async fn what_a_client_writes_stays_on_one_line_and_cannot_flood_the_log() {
     });
     let client = Client::connect(&brokers, 0).await;
     for number in 0..50 {
-        assert!(client
-            .stream_of(&format!("{FORGED}{number}"), "a.b.c")
-            .await
-            .is_err());
+        assert!(
+            client
+                .stream_of(&format!("{FORGED}{number}"), "a.b.c")
+                .await
+                .is_err()
+        );
     }
     let _events = client
         .subscribe(

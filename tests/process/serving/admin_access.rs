@@ -3,9 +3,9 @@
 use felix_uring::admin::get;
 
 use crate::etcd::harness::prepare;
+use crate::support::PATIENCE;
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
-use crate::support::PATIENCE;
 
 const TOKENS: [&str; 2] = ["0123456789abcdef", "fedcba9876543210"];
 

@@ -4,10 +4,10 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::{serve, Running};
+use super::{Running, serve};
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 /// Runs a `felix-uring check` command. Returns its exit status, and the entry `name` of its JSON output.
 fn checked(command: &mut Command, name: &str) -> (i32, Value) {

@@ -8,19 +8,19 @@ use storage_uring::LogKind;
 
 use crate::etcd::harness::prepare_with_default_limits;
 use crate::support::brokers::Brokers;
-use crate::support::cache_client::{CacheClient, CACHE};
+use crate::support::cache_client::{CACHE, CacheClient};
 use crate::support::faults::WallClock;
 use crate::support::replica_set::{
-    assign, client, replicated, status_of, wait_level, wait_open, wait_open_at, Log,
+    Log, assign, client, replicated, status_of, wait_level, wait_open, wait_open_at,
 };
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 const KEPT: Log = Log::of(LogKind::Stream, "kept");
 const WRONG_S: i64 = 2700;
 /// Twice the life of the tests' tokens.
 const PAST_EXPIRY_S: i64 = 7200;
 
-fn uncached(clock: &WallClock) -> impl Iterator<Item = (String, String)> {
+fn uncached(clock: &WallClock) -> impl Iterator<Item = (String, String)> + use<> {
     let uncached = ("FAKETIME_NO_CACHE".into(), "1".into());
     clock.env().into_iter().chain([uncached])
 }

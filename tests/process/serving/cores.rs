@@ -6,10 +6,10 @@ use std::process::Command;
 use felix_uring::cluster::ShardedSpec;
 use shard_executor::topology::{allowed_cpus, parse_cpu_list};
 
-use crate::support::brokers::{has_strace, scratch, under_strace, Brokers, FIRST};
+use crate::support::brokers::{Brokers, FIRST, has_strace, scratch, under_strace};
 use crate::support::command::{felix, run};
 use crate::support::replica_set::client;
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 /// The name and CPUs of the thread whose directory in /proc is `task`.
 fn affinity(task: PathBuf) -> Option<(String, Vec<usize>)> {

@@ -5,16 +5,16 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use felix_uring::cluster::ShardedSpec;
-use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::PublishOutcome;
+use felix_uring::wire::client::messages::StartAt;
 
-use super::lag::{status, HEALTHY};
-use super::{fetch, serve, Running};
-use crate::support::brokers::{has_strace, Brokers};
+use super::lag::{HEALTHY, status};
+use super::{Running, fetch, serve};
+use crate::support::brokers::{Brokers, has_strace};
 use crate::support::command::{felix, run};
 use crate::support::faults::small_disk;
 use crate::support::replica_set::client;
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 const STREAMS: [&str; 8] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7"];
 
@@ -33,12 +33,14 @@ impl Host {
     }
 
     fn shell(&self, script: &str) {
-        assert!(Command::new("sh")
-            .args(["-ec", script])
-            .current_dir(self.path(""))
-            .status()
-            .unwrap()
-            .success());
+        assert!(
+            Command::new("sh")
+                .args(["-ec", script])
+                .current_dir(self.path(""))
+                .status()
+                .unwrap()
+                .success()
+        );
     }
 
     fn serve(&self, dirs: &str) -> Command {
@@ -79,11 +81,13 @@ impl Host {
                 let mut events = client
                     .subscribe(&self.0.token(), name, StartAt::Earliest)
                     .await;
-                assert!(events
-                    .take(last as usize + 1)
-                    .await
-                    .iter()
-                    .all(|(_, payload)| payload == name));
+                assert!(
+                    events
+                        .take(last as usize + 1)
+                        .await
+                        .iter()
+                        .all(|(_, payload)| payload == name)
+                );
             }
             offsets.push(offset);
         }

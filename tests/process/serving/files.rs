@@ -3,12 +3,12 @@
 
 use std::process::Command;
 
-use super::{serve, Running};
-use crate::support::brokers::{scratch, Brokers, BROKER, FIRST, SECOND};
+use super::{Running, serve};
+use crate::support::PATIENCE;
+use crate::support::brokers::{BROKER, Brokers, FIRST, SECOND, scratch};
 use crate::support::client::Client;
 use crate::support::command::run;
 use crate::support::group_client::GroupClient;
-use crate::support::PATIENCE;
 
 #[test]
 fn the_file_sets_up_logging_unless_a_flag_or_variable_does() {

@@ -4,10 +4,10 @@ use std::process::Command;
 
 use shard_executor::topology::allowed_cpus;
 
-use super::{has_namespaces, serve, Running};
+use super::{Running, has_namespaces, serve};
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 /// Wraps the command `inner` so that it runs on the CPUs `mask`, and sees the CPUs `isolated` listed as isolated.
 fn on_host(brokers: &Brokers, isolated: &[usize], mask: &[usize], inner: &Command) -> Command {

@@ -2,7 +2,7 @@
 
 use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::StartAt;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use crate::etcd::harness;
 use crate::support::brokers::{Brokers, FIRST};
@@ -10,7 +10,7 @@ use crate::support::client::Client;
 use crate::support::command::{felix, run};
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, replicated};
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 #[track_caller]
 pub(super) fn status(brokers: &Brokers, node: usize, flags: &str, code: i32) -> String {

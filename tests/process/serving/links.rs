@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use felix_uring::cluster::NodeSite;
 use serde_json::Value;
 
-use super::{has_namespaces, serve, Running};
-use crate::support::brokers::{scratch, Brokers, FIRST, SECOND};
+use super::{Running, has_namespaces, serve};
+use crate::support::brokers::{Brokers, FIRST, SECOND, scratch};
 use crate::support::client::Client;
 use crate::support::netns::Net;
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 async fn forward(brokers: &Brokers, ingress: usize, stream: &str) {
     let client = Client::connect(brokers, ingress).await;

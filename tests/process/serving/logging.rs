@@ -4,7 +4,7 @@ use std::io::Write;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
-use super::{serve, Running};
+use super::{Running, serve};
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::Client;
 use crate::support::command::felix;

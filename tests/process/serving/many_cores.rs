@@ -1,18 +1,18 @@
 //! Tests a broker that runs far more cores (`--oversubscribe`) than this host has CPUs.
 
 use bytes::Bytes;
-use felix_uring::cluster::{ShardedSpec, NAMESPACE, TENANT};
+use felix_uring::cluster::{NAMESPACE, ShardedSpec, TENANT};
 use felix_uring::limits::{MAX_CLIENT_FRAME_BYTES, MAX_RECORD_BYTES};
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{
     AckGranularity, AckRequest, Payloads, PublishBatch, PublishOutcome,
 };
-use felix_uring::wire::routing::{shard_for_key, Routing};
+use felix_uring::wire::routing::{Routing, shard_for_key};
 
+use crate::support::PATIENCE;
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::command::{felix, run};
 use crate::support::replica_set::client;
-use crate::support::PATIENCE;
 
 const CORES: usize = 64;
 const SHARDS: u32 = 256;

@@ -23,9 +23,9 @@ mod settings;
 
 use std::process::{Child, Command};
 
-use crate::support::brokers::{patient, small, Brokers};
+use crate::support::brokers::{Brokers, patient, small};
 use crate::support::command::felix;
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 /// GETs `path` from the first broker's admin port. Returns the HTTP status (0 without an answer) and the body.
 fn fetch(brokers: &Brokers, path: &str) -> (u16, String) {

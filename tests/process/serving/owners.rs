@@ -6,11 +6,11 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::{serve, Running};
+use super::{Running, serve};
+use crate::support::PATIENCE;
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::command::{felix, run};
 use crate::support::replica_set::client;
-use crate::support::PATIENCE;
 
 const OWNER: (u32, u32) = (65_534, 65_533);
 

@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use super::{serve, Running};
-use crate::support::brokers::{scratch, Brokers};
+use super::{Running, serve};
+use crate::support::brokers::{Brokers, scratch};
 use crate::support::faults::did;
 
 /// An ext4 file system on the only partition of a loop device.

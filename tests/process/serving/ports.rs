@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use felix_uring::driver::quic::client_config;
-use felix_uring::tls::{crypto_provider, CLIENT_ALPN, INTERNAL_ALPN};
+use felix_uring::tls::{CLIENT_ALPN, INTERNAL_ALPN, crypto_provider};
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;

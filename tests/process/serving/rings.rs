@@ -3,9 +3,9 @@
 use std::time::Duration;
 use std::time::Instant;
 
-use crate::support::brokers::{has_strace, scratch, under_strace, Brokers, FIRST};
-use crate::support::replica_set::client;
 use crate::support::PATIENCE;
+use crate::support::brokers::{Brokers, FIRST, has_strace, scratch, under_strace};
+use crate::support::replica_set::client;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_passing_eagain_of_io_uring_enter_ends_nothing() {

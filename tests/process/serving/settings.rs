@@ -4,11 +4,11 @@ use std::process::Command;
 
 use felix_uring::tls::{DevCa, IssueRequest};
 
-use super::{fetch, has_namespaces, serve, Running};
-use crate::support::brokers::{Brokers, BROKER, FIRST};
-use crate::support::client::{refusal, Client};
-use crate::support::command::{felix, run, Ran};
-use crate::support::{eventually, PATIENCE};
+use super::{Running, fetch, has_namespaces, serve};
+use crate::support::brokers::{BROKER, Brokers, FIRST};
+use crate::support::client::{Client, refusal};
+use crate::support::command::{Ran, felix, run};
+use crate::support::{PATIENCE, eventually};
 
 /// An X.509 version 1 certificate, which `openssl x509 -req` makes if it is run without `-extfile`.
 const VERSION_1_CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----
@@ -93,9 +93,11 @@ async fn clients_trust_the_exported_certificate() {
         .await
         .must_publish(FIRST, b"x")
         .await;
-    assert!(!std::fs::read_to_string(exported)
-        .unwrap()
-        .contains("PRIVATE KEY"));
+    assert!(
+        !std::fs::read_to_string(exported)
+            .unwrap()
+            .contains("PRIVATE KEY")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

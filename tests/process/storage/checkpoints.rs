@@ -1,14 +1,14 @@
 //! What a new leader reads before it serves state, producers and caches does not grow with its log.
 
 use felix_uring::cluster::ShardedSpec;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 use storage_uring::LogKind;
 
-use super::state_retention::{ask, ask_until, commit, fail_over, get, start, KEPT};
+use super::state_retention::{KEPT, ask, ask_until, commit, fail_over, get, start};
 use crate::support::brokers::Brokers;
-use crate::support::cache_client::{CacheClient, CACHE};
+use crate::support::cache_client::{CACHE, CacheClient};
 use crate::support::client::blob;
-use crate::support::replica_set::{assign, client, replicated, wait_level, wait_open, Log};
+use crate::support::replica_set::{Log, assign, client, replicated, wait_level, wait_open};
 
 const READ: &str = "felix_stream_index_records_total";
 /// Records and batches have 64 KiB.

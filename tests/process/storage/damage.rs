@@ -11,12 +11,12 @@ use storage_uring::LogKind;
 use super::{log, publish, segments, stop, written};
 use crate::replication::damaged_replica::position;
 use crate::support::brokers::{Brokers, FIRST, SECOND};
-use crate::support::cache_client::{CacheClient, CACHE};
+use crate::support::cache_client::{CACHE, CacheClient};
 use crate::support::client::refusal;
 use crate::support::eventually;
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{
-    assert_replicas_equal, client, replicated, wait_level, wait_open, wait_tail, Log,
+    Log, assert_replicas_equal, client, replicated, wait_level, wait_open, wait_tail,
 };
 
 fn writable(file: &Path) -> File {
@@ -91,9 +91,11 @@ async fn a_log_of_which_nothing_is_left_is_refused_until_the_loss_is_accepted() 
         .expect("cut");
     assert_refused(&mut brokers).await;
     log(&brokers, "accept-loss", 2);
-    assert!(log(&brokers, "accept-loss --dry-run", 0)
-        .stdout
-        .contains("given out again"));
+    assert!(
+        log(&brokers, "accept-loss --dry-run", 0)
+            .stdout
+            .contains("given out again")
+    );
     assert_refused(&mut brokers).await;
     log(
         &brokers,
@@ -250,9 +252,11 @@ async fn deleting_a_name_empties_all_its_logs_and_no_other() {
     let mut cache = CacheClient::connect(&brokers, 0).await;
     cache.put("key", b"value").await;
     cache.add("sum", 7).await;
-    assert!(log(&brokers, "delete --stream t1/default/first --yes", 1)
-        .stderr
-        .contains("in use"));
+    assert!(
+        log(&brokers, "delete --stream t1/default/first --yes", 1)
+            .stderr
+            .contains("in use")
+    );
     stop(&mut brokers);
     log(
         &brokers,

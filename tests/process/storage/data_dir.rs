@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use felix_uring::cluster::NodeSite;
 use felix_uring::wire::client::messages::StartAt;
 
-use crate::support::brokers::{Brokers, BROKER, FIRST};
-use crate::support::client::{refusal, Client};
+use crate::support::PATIENCE;
+use crate::support::brokers::{BROKER, Brokers, FIRST};
+use crate::support::client::{Client, refusal};
 use crate::support::command::run;
 use crate::support::replica_set::client;
-use crate::support::PATIENCE;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_that_is_renamed_away_ends_writes_and_readiness() {

@@ -8,10 +8,10 @@ use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
 
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::client::{code_and_class, Client};
+use crate::support::client::{Client, code_and_class};
 use crate::support::command::{felix, run};
 use crate::support::faults::{did, small_disk, small_ext4};
-use crate::support::{eventually, within, PATIENCE};
+use crate::support::{PATIENCE, eventually, within};
 
 const RECORD_BYTES: usize = 256 << 10;
 

@@ -16,10 +16,10 @@ use std::path::PathBuf;
 
 use felix_uring::cluster::{Cluster, ClusterSpec};
 
-use crate::support::brokers::{scratch, Brokers, FIRST};
-use crate::support::command::{felix, run, Ran};
-use crate::support::replica_set::client;
 use crate::support::PATIENCE;
+use crate::support::brokers::{Brokers, FIRST, scratch};
+use crate::support::command::{Ran, felix, run};
+use crate::support::replica_set::client;
 
 fn stop(brokers: &mut Brokers) {
     brokers.cluster.stop().unwrap_or_else(|e| panic!("{e}"));

@@ -3,18 +3,18 @@
 use std::time::Instant;
 
 use felix_uring::wire::client::PublishOutcome;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use crate::etcd::harness::prepare;
 use crate::manage::Operator;
 use crate::support::brokers::Brokers;
-use crate::support::client::{json_request, Client};
+use crate::support::client::{Client, json_request};
 use crate::support::command::{felix, run};
-use crate::support::faults::{did, small_disk, small_ext4, small_xfs, SmallDisk};
+use crate::support::faults::{SmallDisk, did, small_disk, small_ext4, small_xfs};
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, read_all, replicated};
-use crate::support::{eventually, PATIENCE};
+use crate::support::{PATIENCE, eventually};
 
 const LOGS: &str = "stream/t1/default/logs";
 const JOBS: usize = 1500;

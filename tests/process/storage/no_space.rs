@@ -1,12 +1,12 @@
 //! A write that finds no space is undone and refused. Nothing was written, so the client may resend it.
 
 use felix_uring::cluster::ShardedSpec;
-use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::RetryClass;
+use felix_uring::wire::client::messages::StartAt;
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
-use crate::support::cache_client::{CacheClient, CACHE};
-use crate::support::client::{refusal, Client};
+use crate::support::cache_client::{CACHE, CacheClient};
+use crate::support::client::{Client, refusal};
 
 /// Fault injection: on every core, the writes of the second to fourth commit groups fail with ENOSPC.
 const NO_SPACE: &str = "rules = [{ op = \"write\", nth = 2, count = 3, effect = { error = 28 } }]";

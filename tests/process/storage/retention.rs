@@ -7,14 +7,14 @@ use std::process::Stdio;
 use bytes::Bytes;
 use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::{Answer, CursorErrorReason, StartAt};
-use storage_uring::offline::Reader;
 use storage_uring::LogKind;
+use storage_uring::offline::Reader;
 
 use crate::support::brokers::{Brokers, FIRST};
-use crate::support::client::{subscribe_frame, Stream};
+use crate::support::client::{Stream, subscribe_frame};
 use crate::support::command::felix;
 use crate::support::eventually;
-use crate::support::replica_set::{client, wait_level, Log};
+use crate::support::replica_set::{Log, client, wait_level};
 
 const KEPT: &str = "kept";
 const LOG: Log = Log::of(LogKind::Stream, KEPT);

@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::StartAt;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 use storage_uring::LogKind;
 
+use crate::support::PATIENCE;
 use crate::support::brokers::Brokers;
-use crate::support::client::{blob, call, Client, Stream};
+use crate::support::client::{Client, Stream, blob, call};
 use crate::support::follower::ScriptedFollower;
 use crate::support::group_client::GroupClient;
-use crate::support::replica_set::{assign, client, replicated, wait_level, wait_open, Log};
-use crate::support::PATIENCE;
+use crate::support::replica_set::{Log, assign, client, replicated, wait_level, wait_open};
 
 pub(super) const KEPT: &str = "kept";
 const LOG: Log = Log::of(LogKind::Stream, KEPT);

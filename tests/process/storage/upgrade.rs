@@ -8,20 +8,20 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use felix_uring::cluster::{ClusterSpec, EtcdSpec, ShardedSpec, CACHE, STREAM, TENANT};
+use felix_uring::cluster::{CACHE, ClusterSpec, EtcdSpec, STREAM, ShardedSpec, TENANT};
 use felix_uring::wire::client::Blob;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 use storage_uring::LogKind;
 
 use super::{log, stop};
 use crate::backup::peer_settings;
 use crate::etcd::harness::has_etcd;
 use crate::manage::Operator;
-use crate::support::brokers::{scratch, Brokers};
-use crate::support::client::{json_request, Client, Stream};
-use crate::support::command::{felix, run};
-use crate::support::replica_set::{equal_replicas, read_all, Log};
 use crate::support::PATIENCE;
+use crate::support::brokers::{Brokers, scratch};
+use crate::support::client::{Client, Stream, json_request};
+use crate::support::command::{felix, run};
+use crate::support::replica_set::{Log, equal_replicas, read_all};
 use crate::verify::verify;
 
 const SHARDED: &str = "sharded";
@@ -323,10 +323,12 @@ async fn the_data_of_the_first_release_opens_whole() {
     log(&brokers, "verify", 0);
     let after = log(&brokers, "dump", 0).stdout;
     let is_sharded = |line: &&str| line.contains("/sharded/");
-    assert!(before
-        .lines()
-        .filter(is_sharded)
-        .eq(after.lines().filter(is_sharded)));
+    assert!(
+        before
+            .lines()
+            .filter(is_sharded)
+            .eq(after.lines().filter(is_sharded))
+    );
 }
 
 /// Lets the tenant accept the tokens of this test, since the archives have no private keys.

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use anyhow::{anyhow, Context, Result};
+use anyhow::{Context, Result, anyhow};
 use felix_uring_server::cluster::Cluster;
 
 use super::gauges::Gauges;
 use super::report::{CacheOutcome, CatchUp};
 use crate::cache::read_back_puts;
-use crate::cache::session::{connect, CachePlan, Reply, Session};
+use crate::cache::session::{CachePlan, Reply, Session, connect};
 use crate::client::{
-    run_load, Consumer, LoadError, LoadReport, LoadSpec, Progress, Protocol, KEYS_OF_A_WRITER,
+    Consumer, KEYS_OF_A_WRITER, LoadError, LoadReport, LoadSpec, Progress, Protocol, run_load,
 };
 use crate::cpu::CpuPlan;
 use crate::forward::{Destination, ForwardArgs};

@@ -6,9 +6,9 @@ use std::path::Path;
 use anyhow::Result;
 use felix_uring_server::cluster::Cluster;
 use procfs::process::Process;
+use storage_uring::format::ALIGN;
 use storage_uring::format::group::GroupHeader;
 use storage_uring::format::segment::SegmentHeader;
-use storage_uring::format::ALIGN;
 
 use crate::cpu::resident_bytes;
 use crate::forward::metric;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::meter::{Latency, LatencySummary};
-use crate::report::{count, micros, Row};
+use crate::report::{Row, count, micros};
 
 /// The figures count as sustained once the retained data has been replaced this often.
 pub(super) const TURNOVERS: f64 = 3.0;
@@ -222,7 +222,10 @@ impl Sustained {
         let turnovers = last.turnovers;
         match &self.turned_over {
             Some(phase) => writeln!(f, "sustained     {phase}")?,
-            None => writeln!(f, "sustained     not measured: it takes {TURNOVERS} turnovers; run longer or keep less")?,
+            None => writeln!(
+                f,
+                "sustained     not measured: it takes {TURNOVERS} turnovers; run longer or keep less"
+            )?,
         }
         write!(f, "              the data turned over {turnovers:.1} times")?;
         match self.rate_ratio {
@@ -242,7 +245,10 @@ impl Sustained {
         if let Some(((mean, peak), trend)) =
             (self.files_to_kept.zip(self.files_to_kept_peak)).zip(self.files)
         {
-            writeln!(f, "              {mean:.2} times the kept bytes in the last quarter, at most {peak:.2}; {trend}")?;
+            writeln!(
+                f,
+                "              {mean:.2} times the kept bytes in the last quarter, at most {peak:.2}; {trend}"
+            )?;
         }
         if let Some(trend) = self.memory {
             let most = last.memory_bytes.iter().max().unwrap_or(&0) >> 20;
@@ -250,7 +256,10 @@ impl Sustained {
         }
         let device = self.whole_run.as_ref();
         match device.and_then(|it| it.device_bytes_per_payload_byte) {
-            Some(bytes) => writeln!(f, "device        {bytes:.2} bytes for each payload byte of a replica, over the whole run"),
+            Some(bytes) => writeln!(
+                f,
+                "device        {bytes:.2} bytes for each payload byte of a replica, over the whole run"
+            ),
             None => Ok(()),
         }
     }

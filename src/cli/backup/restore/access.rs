@@ -66,7 +66,7 @@ impl Restore<'_> {
             (None, None) => {
                 return Err(CommandError::usage(format!(
                     "there is no tenant {id}; create it first"
-                )))
+                )));
             }
             (None, Some(_)) => {}
             (Some(saved), None) => {
@@ -85,8 +85,7 @@ impl Restore<'_> {
                     lacks.extend(withdrawals);
                 }
                 for lack in lacks {
-                    let warning =
-                        "tenants that exist stay as they are; repeat what is still meant \
+                    let warning = "tenants that exist stay as they are; repeat what is still meant \
                         with `felix-uring cluster revoke` or `set`, or in the catalog file";
                     plan.findings.warn(warning, lack);
                 }
@@ -126,7 +125,9 @@ impl Restore<'_> {
 }
 
 pub(super) fn removed_tenant(id: &TenantId) -> String {
-    format!("tenant/{id} seems to have been removed after the backup, and its tokens would be valid again")
+    format!(
+        "tenant/{id} seems to have been removed after the backup, and its tokens would be valid again"
+    )
 }
 
 /// The revocations, removals of keys and suspension that the saved tenant had, and the live one has not.

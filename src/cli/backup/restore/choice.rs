@@ -9,7 +9,7 @@ use felix_uring_protocol::ids::TenantId;
 
 use crate::backup::findings::Findings;
 use crate::backup::history::{History, Origin, Summary};
-use crate::backup::{selector, selector_text, CommandError, Result, Selection};
+use crate::backup::{CommandError, Result, Selection, selector, selector_text};
 use crate::manage::listing;
 
 const LEFT_OUT: &str =
@@ -75,7 +75,10 @@ impl<'a> Choice<'a> {
         choice.note_gaps(&candidates, selection, findings);
         let doubts = choice.compare(history, selection, findings);
         if wanted.is_none() && !doubts.is_empty() {
-            let heading = format!("the newest backup, {}, may be of a replacement for what was lost; choose one with --backup:", choice.newest.id);
+            let heading = format!(
+                "the newest backup, {}, may be of a replacement for what was lost; choose one with --backup:",
+                choice.newest.id
+            );
             return Err(CommandError::usage(listing(&heading, &doubts)));
         }
         Ok(choice)

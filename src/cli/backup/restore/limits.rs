@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use felix_uring_protocol::backup::{restore_name, DataFile, Footprint, FootprintMeter, ShardRoom};
+use felix_uring_protocol::backup::{DataFile, Footprint, FootprintMeter, ShardRoom, restore_name};
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::queue::queue_of_spec;
 use felix_uring_protocol::ids::{Generation, ShardKind};
@@ -17,10 +17,10 @@ use super::transfer::Placed;
 use super::upload::Upload;
 use super::{Restore, UNCHANGED};
 use crate::backup::files::read_blocks;
-use crate::backup::findings::{refuse_faults, Findings};
+use crate::backup::findings::{Findings, refuse_faults};
 use crate::backup::history::CLOCK_SLACK_S;
-use crate::backup::{now_s, size, CommandError, Result};
-use crate::manage::restore::{check_additions, Reservation};
+use crate::backup::{CommandError, Result, now_s, size};
+use crate::manage::restore::{Reservation, check_additions};
 use crate::remote::cluster::Source;
 use crate::remote::workers::{Attempt, Pool, Worker};
 
@@ -172,14 +172,19 @@ impl Restore<'_> {
         }
         if self.args.until.is_some() && saved > 0 && total.events == 0 {
             plan.findings.print_warnings();
-            return Err(CommandError::usage("every saved record is later than --until; check the time, or choose an older --backup"));
+            return Err(CommandError::usage(
+                "every saved record is later than --until; check the time, or choose an older --backup",
+            ));
         }
         if total.events > 0
             && total.expired_events == total.events
             && self.args.retention_age.is_none()
         {
             plan.findings.print_warnings();
-            return Err(CommandError::usage(format!("retention would at once trim all {} records; say how long to keep them with --retention-age, where 0s is forever\n{UNCHANGED}", total.events)));
+            return Err(CommandError::usage(format!(
+                "retention would at once trim all {} records; say how long to keep them with --retention-age, where 0s is forever\n{UNCHANGED}",
+                total.events
+            )));
         }
         Ok(())
     }
@@ -302,7 +307,9 @@ impl Restore<'_> {
                 .exceeded()
                 .for_each(|it| plan.findings.warn("limits are ignored", it));
         } else {
-            let remedy = format!("{UNCHANGED}; make room, restore fewer names or --replicas, or overrule this estimate with --ignore-limits");
+            let remedy = format!(
+                "{UNCHANGED}; make room, restore fewer names or --replicas, or overrule this estimate with --ignore-limits"
+            );
             refuse_faults(
                 &Vec::from_iter(demands.exceeded().map(CommandError::failed)),
                 &remedy,

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use felix_uring_protocol::backup::{
-    digest, restore_name, start_of_next_use, start_of_restore, start_of_use, ShardRoom,
+    ShardRoom, digest, restore_name, start_of_next_use, start_of_restore, start_of_use,
 };
 use felix_uring_protocol::catalog::etcd::key::Name;
 use serde_json::json;
 
-use super::plan::{Item, Plan, MAIN_LOG};
 use super::Restore;
+use super::plan::{Item, MAIN_LOG, Plan};
 use crate::backup::history::highest_removed_offset;
 use crate::backup::{CommandError, Result};
 use crate::since_epoch;

@@ -1,11 +1,11 @@
 //! Works out the tenants, streams and caches that a restore declares, and names whatever comes back weaker.
 
-use std::collections::btree_map::{BTreeMap, Entry};
 use std::collections::BTreeSet;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 
 use felix_uring_protocol::backup::{
-    is_first_offset, restore_name, start_of_use, totals, Footprint, SavedShard,
+    Footprint, SavedShard, is_first_offset, restore_name, start_of_use, totals,
 };
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::etcd::removal::OFFSET_STEP;
@@ -13,14 +13,14 @@ use felix_uring_protocol::catalog::etcd::values::{Spec, TenantKeys};
 use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
 use felix_uring_protocol::catalog::queue::{queue_of_spec, set_queue};
 use felix_uring_protocol::ids::{ShardKind, TenantId};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use super::choice::Choice;
 use super::{Restore, UNCHANGED};
 use crate::backup::directory::Stock;
-use crate::backup::findings::{about, refuse_faults, Findings};
+use crate::backup::findings::{Findings, about, refuse_faults};
 use crate::backup::history::Summary;
-use crate::backup::{size, CommandError, Exit, Result};
+use crate::backup::{CommandError, Exit, Result, size};
 use crate::manage::restore::{Declaration, State};
 
 /// Where a saved shard has the log of its records, before those of its counters or groups.
@@ -107,7 +107,10 @@ impl Item<'_> {
         let offsets = self.describe_shift();
         format!(
             "{name}: {} shards of {} replicas, from {} saved records; one replica of all takes {}{offsets}",
-            spec.shards, spec.replicas, totals(&self.shards).0, size(self.total().disk_bytes)
+            spec.shards,
+            spec.replicas,
+            totals(&self.shards).0,
+            size(self.total().disk_bytes)
         )
     }
 

@@ -8,16 +8,16 @@ use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::wire::internal::BackupOp;
 
+use super::Restore;
 use super::catalog_file::NextFile;
 use super::plan::{Failures, Item, Plan};
 use super::upload::Upload;
-use super::Restore;
-use crate::backup::findings::about;
 use crate::backup::Result;
+use crate::backup::findings::about;
 use crate::manage::restore::{EtcdCatalog, Reservation};
 use crate::remote::cluster::locked;
 use crate::remote::link::LogAt;
-use crate::remote::workers::{Attempt, Fault, Worker, SMALL_BYTES};
+use crate::remote::workers::{Attempt, Fault, SMALL_BYTES, Worker};
 
 /// With etcd, names are served as soon as their batch is written. A batch ends once it has this size and a shard for
 /// each job.

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use felix_uring_protocol::backup::{rebase_groups, renumber, Block, SavedLog, TimeLimit};
+use felix_uring_protocol::backup::{Block, SavedLog, TimeLimit, rebase_groups, renumber};
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::wire::internal::{BackupOp, ReplicaLog};
@@ -10,7 +10,7 @@ use felix_uring_protocol::wire::internal::{BackupOp, ReplicaLog};
 use crate::backup::directory::Directory;
 use crate::backup::files::read_blocks;
 use crate::remote::cluster::Cluster;
-use crate::remote::link::{LogAt, IN_FLIGHT};
+use crate::remote::link::{IN_FLIGHT, LogAt};
 use crate::remote::workers::{Attempt, Fault, Worker};
 
 /// No further block of a log is sent while this much is not durable on all replicas.

@@ -132,11 +132,7 @@ impl Claims {
             || self.is_paused
             || self.waiting_bytes >= MAX_WAITING_BYTES
             || self.unsettled >= MAX_UNSETTLED;
-        if is_full {
-            0
-        } else {
-            wanted
-        }
+        if is_full { 0 } else { wanted }
     }
 
     /// Takes the [`Self::room`] for a poll, which must end in [`Self::on_polled`].

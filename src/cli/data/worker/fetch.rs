@@ -8,17 +8,17 @@
 
 use std::time::{Duration, Instant};
 
-use felix_uring_client::{encode, request, Attempt, Connection, Fault, Lookup, Outage};
+use felix_uring_client::{Attempt, Connection, Fault, Lookup, Outage, encode, request};
+use felix_uring_protocol::wire::client::Message;
 use felix_uring_protocol::wire::client::later::{self, GroupProbe};
 use felix_uring_protocol::wire::client::messages::{
     GroupInfo, GroupPoll, GroupRecord, GroupRecords,
 };
-use felix_uring_protocol::wire::client::Message;
 use futures_util::future::join;
 
+use super::Worker;
 use super::claims::Job;
 use super::queue::GroupProgress;
-use super::Worker;
 use crate::data::print::Record;
 
 /// How long the poll of a worker with one shard waits, and so how long a stop can take.

@@ -25,11 +25,11 @@ use std::time::{Duration, Instant};
 
 use felix_uring_client::{Attempt, Client};
 use futures_util::future::join4;
-use futures_util::{stream, StreamExt};
+use futures_util::{StreamExt, stream};
 
 use super::consume::Consume;
 use super::print::Format;
-use super::{signals, CommandError, Result};
+use super::{CommandError, Result, signals};
 use claims::{Claims, Outcome};
 pub(super) use queue::ask_defaults;
 use shared::Shared;

@@ -3,14 +3,14 @@
 
 use std::time::{Duration, Instant};
 
-use felix_uring_client::{request, Attempt, Client, Fault};
+use felix_uring_client::{Attempt, Client, Fault, request};
 use felix_uring_protocol::machines::group::GroupLimits;
+use felix_uring_protocol::wire::client::Message;
 use felix_uring_protocol::wire::client::later::{self, GroupDefaults, GroupDefaultsView};
 use felix_uring_protocol::wire::client::messages::{GroupDescribe, GroupInfo};
-use felix_uring_protocol::wire::client::Message;
 
-use super::claims::{Finished, Outcome, Retry};
 use super::Worker;
+use super::claims::{Finished, Outcome, Retry};
 
 /// How long a worker waits for the position of a group that has no record in flight. A position that cannot be stored,
 /// as on a full disk, never reaches the end.

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use felix_uring_client::{encode, request, Attempt, Connection, Fault, Outage};
+use felix_uring_client::{Attempt, Connection, Fault, Outage, encode, request};
 use felix_uring_protocol::wire::client::later::{self, GroupRelease};
 use felix_uring_protocol::wire::client::messages::{
     CacheOk, GroupAck, GroupExtend, GroupExtended, GroupNack,
@@ -12,7 +12,7 @@ use felix_uring_protocol::wire::client::messages::{
 use felix_uring_protocol::wire::client::{ErrorCode, Message};
 
 use super::claims::{Claim, Finished, Outcome, Retry};
-use super::{Worker, TICK};
+use super::{TICK, Worker};
 
 /// Outcomes that one shard's leader has yet to confirm.
 struct Report {
@@ -45,7 +45,9 @@ impl Worker<'_> {
                 self.shared.fail(fault);
             }
             if !report.were_valid {
-                tracing::warn!("shard {shard}: claims have ended early, as in a failover; some records come again, unless an operator has discarded them");
+                tracing::warn!(
+                    "shard {shard}: claims have ended early, as in a failover; some records come again, unless an operator has discarded them"
+                );
             }
             self.shared.on_settled(shard, &batch, report.were_valid);
         }
@@ -170,7 +172,9 @@ impl Worker<'_> {
                     let Claim { shard, offset, .. } = claim;
                     // An extension can also cross the ack of a job that has just ended.
                     if self.shared.with(|claims| claims.current()) == Some(claim) {
-                        tracing::warn!("shard {shard}, offset {offset}: the claim has ended, so another member may be doing this record too, unless an operator has discarded it");
+                        tracing::warn!(
+                            "shard {shard}, offset {offset}: the claim has ended, so another member may be doing this record too, unless an operator has discarded it"
+                        );
                     }
                     std::future::pending().await
                 }

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use super::breaker::{Breaker, PROBE_PAUSE};
 use super::claims::{Job, Outcome, Retry};
-use super::exec::{could_not_start, was_interrupted, Ending, Exec};
-use super::output::{has_lost_reader, is_closed, Output};
+use super::exec::{Ending, Exec, could_not_start, was_interrupted};
+use super::output::{Output, has_lost_reader, is_closed};
 use super::shared::Shared;
 use crate::data::consume::Consume;
 use crate::data::print::{Format, Record};
@@ -88,7 +88,9 @@ fn run_commands(shared: &Shared, exec: &Exec) {
             Run::Excused => Outcome::Unused,
         };
         if breaker.is_open() && !was_open {
-            tracing::warn!("the command fails for one record after another, so this worker slows down until a run succeeds; --failure-pause 0s turns that off");
+            tracing::warn!(
+                "the command fails for one record after another, so this worker slows down until a run succeeds; --failure-pause 0s turns that off"
+            );
         } else if was_open && !breaker.is_open() {
             tracing::warn!("the command has succeeded again");
         }

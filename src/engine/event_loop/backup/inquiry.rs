@@ -1,6 +1,6 @@
 //! Answers the backup commands' questions about this broker.
 
-use felix_uring_protocol::backup::{full_access_digest, BrokerFacts, ShardRoom};
+use felix_uring_protocol::backup::{BrokerFacts, ShardRoom, full_access_digest};
 use felix_uring_protocol::catalog::etcd::import::tenant_keys;
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::ids::ShardId;
@@ -8,7 +8,7 @@ use felix_uring_protocol::limits::CACHE_INDEX_BYTES_PER_CORE;
 use felix_uring_protocol::machines::replication::types::logs_of;
 
 use super::restore::sole_writer;
-use crate::event_loop::context::{log_name, Context};
+use crate::event_loop::context::{Context, log_name};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::log_kind;
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes};
 use felix_uring_protocol::backup::{
-    encode_batch, BrokerFacts, Inquiry, Pins, ShardRoom, BLOCK_BYTES, UNPINNED,
+    BLOCK_BYTES, BrokerFacts, Inquiry, Pins, ShardRoom, UNPINNED, encode_batch,
 };
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::machines::outcome::PeerCode;
@@ -22,10 +22,10 @@ use felix_uring_protocol::wire::internal::{BackupAnswer, BackupOp, BackupRequest
 use storage_uring::{LogRef, ReadError};
 
 use super::context::{
-    clip, BackupRead, Context, Failure, ReadResult, Reader, Reply, Response, Ticket,
+    BackupRead, Context, Failure, ReadResult, Reader, Reply, Response, Ticket, clip,
 };
 use super::host::{Host, Storage};
-use super::replication::{log_kind, Leading};
+use super::replication::{Leading, log_kind};
 
 pub(super) use restore::handle_written;
 

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use felix_uring_protocol::backup::{restore_name, Block};
+use felix_uring_protocol::backup::{Block, restore_name};
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::machines::outcome::PeerCode;
@@ -15,13 +15,12 @@ use felix_uring_protocol::machines::stream::Labels;
 use felix_uring_protocol::wire::internal::{BackupAnswer, BackupOp, BackupRequest, ReplicaLog};
 use storage_uring::{Completion, ControlEvent, HistoryEntry, LogRef, LogView};
 
-use super::{answer, refuse, Outcome};
-use crate::event_loop::context::{log_name, Context, Failure, Response, Ticket, Writer};
+use super::{Outcome, answer, refuse};
+use crate::event_loop::context::{Context, Failure, Response, Ticket, Writer, log_name};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::{log_kind, refusal};
 
-const HAS_RECORDS: &str =
-    "it still holds records of this name, from an earlier use or from another restore; \
+const HAS_RECORDS: &str = "it still holds records of this name, from an earlier use or from another restore; \
     restore under another name with --as, or stop the broker and run `felix-uring log delete`";
 
 /// The last entry of the log's generation history, unless records of a later generation follow. The leader of a shard

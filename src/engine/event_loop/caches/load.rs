@@ -12,7 +12,7 @@ use felix_uring_protocol::machines::cache::{CacheLog, CacheReply, LogIndex};
 use storage_uring::{LogError, LogKind, LogRef, ReadError};
 
 use super::{Admitted, Cache, CacheKey, Caches, Done};
-use crate::event_loop::context::{log_name, Context, Failure, ReadResult, Reader};
+use crate::event_loop::context::{Context, Failure, ReadResult, Reader, log_name};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
 

@@ -259,7 +259,7 @@ impl Caches {
             (Some(asker), Ok(applied)) => (asker, applied),
             (Some((ticket, _)), Err(failure)) => return cx.reply(ticket, Err(failure)),
             (None, Ok((_, Written::Value(Applied::Expired)))) => {
-                return cx.metrics.cache_expired.inc()
+                return cx.metrics.cache_expired.inc();
             }
             (None, _) => return,
         };

@@ -14,7 +14,7 @@ use storage_uring::LogRef;
 use super::load::log_kind;
 use super::standby::Standby;
 use super::{CacheKey, Caches};
-use crate::event_loop::context::{log_name, Context};
+use crate::event_loop::context::{Context, log_name};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
 

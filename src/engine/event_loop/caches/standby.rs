@@ -20,9 +20,9 @@ use storage_uring::{LogRef, ReadBatch, ReadError};
 use super::load::Purpose;
 use super::preload::MAX_PRELOADS;
 use super::{Cache, CacheKey, Caches};
-use crate::event_loop::context::{clip, Context, ReadResult, Reader};
+use crate::event_loop::context::{Context, ReadResult, Reader, clip};
 use crate::event_loop::host::{Host, Storage};
-use crate::event_loop::replication::{held_log, is_slow_to_load, state_of, Follower};
+use crate::event_loop::replication::{Follower, held_log, is_slow_to_load, state_of};
 
 /// About how many records are replayed in one turn. The core also serves clients and acknowledges batches meanwhile.
 const CHUNK_RECORDS: usize = 2048;

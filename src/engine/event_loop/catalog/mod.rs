@@ -15,14 +15,14 @@ use felix_uring_protocol::catalog::etcd::key::{Key, Name};
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::{Catalog, RouteTable};
 use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::machines::replication::ReplicateAnswer;
+use felix_uring_protocol::machines::replication::types::logs_of;
 use storage_uring::{ControlEvent, LogRef, Loss};
 
-use super::context::{log_name, Context, Failure, Response, Ticket, Writer};
+use super::EventLoop;
+use super::context::{Context, Failure, Response, Ticket, Writer, log_name};
 use super::host::{Host, Storage};
 use super::replication::log_kind;
-use super::EventLoop;
 
 #[derive(Default)]
 pub(super) struct ReusedNames {

@@ -6,14 +6,14 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::Catalog;
+use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::ids::{Generation, ShardId};
 use storage_uring::LogRef;
 
 use super::held_logs;
-use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::EventLoop;
+use crate::event_loop::host::{Host, Storage};
 
 /// Logs that are closed in one round of housekeeping.
 const LOGS_A_ROUND: usize = 4096;

@@ -14,9 +14,9 @@ use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use felix_uring_protocol::machines::MonoTime;
 use storage_uring::{ControlEvent, LogRef};
 
+use super::super::EventLoop;
 use super::super::context::{Context, Writer};
 use super::super::host::{Host, Storage};
-use super::super::EventLoop;
 
 /// With etcd: lets reads in progress end.
 const GRACE_ON_ETCD: Duration = Duration::from_secs(2);

@@ -12,13 +12,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use felix_uring_protocol::auth::{AuthError, Denial, Refused};
-use felix_uring_protocol::machines::client_session::{ConnectionClose, ConnectionSession};
 use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::machines::client_session::{ConnectionClose, ConnectionSession};
 use felix_uring_protocol::wire::client::messages::GroupRecords;
 use felix_uring_protocol::wire::client::{ClientOffer, ErrorCode, Refusal};
 
 use super::auth::Identity;
-use super::{cancel_poll, Clients};
+use super::{Clients, cancel_poll};
 use crate::event_loop::context::{Context, Timer, Waiter};
 use crate::event_loop::host::{Host, Network};
 use crate::metrics::CloseReason;

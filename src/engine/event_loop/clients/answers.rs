@@ -14,7 +14,7 @@ use felix_uring_protocol::machines::scheduler::Activity;
 use felix_uring_protocol::machines::shares::{Queues, Tenant};
 use felix_uring_protocol::wire::client::{Answer, ErrorCode, Refusal};
 
-use super::stream::{send_frames, Stream};
+use super::stream::{Stream, send_frames};
 use super::{Clients, Router};
 use crate::event_loop::context::{
     ClientCache, ClientGroup, ClientQuery, Context, Failure, Query, Room, Throttled,
@@ -283,7 +283,7 @@ impl Clients {
                         .shared
                         .answers
                         .unsent
-                        .push_front(tenant, (tenant, ending, Unsent::Begun(large)))
+                        .push_front(tenant, (tenant, ending, Unsent::Begun(large)));
                 }
             },
         }

@@ -11,9 +11,9 @@ use felix_uring_protocol::catalog::{RouteTable, ShardRoute};
 use felix_uring_protocol::ids::Offset;
 use felix_uring_protocol::limits::USUAL_ANSWER_BYTES;
 use felix_uring_protocol::machines::client_code::{invalid, of_refused_batch};
-use felix_uring_protocol::machines::client_session::{cursor_error, Requested};
+use felix_uring_protocol::machines::client_session::{Requested, cursor_error};
 use felix_uring_protocol::machines::stream::{
-    into_events, CommitRecord, Label, StateAt, TimeSearch,
+    CommitRecord, Label, StateAt, TimeSearch, into_events,
 };
 use felix_uring_protocol::machines::subscription::StartRefusal;
 use felix_uring_protocol::wire::client::later::{LogStart, LogStartView};
@@ -26,13 +26,13 @@ use felix_uring_protocol::wire::internal::RecordRole;
 use felix_uring_protocol::wire::routing::shard_for_key;
 use storage_uring::ReadBatch;
 
+use super::Clients;
 use super::answers::Parked;
 use super::auth::Identity;
 use super::cache::check_sizes;
 use super::publish::{check_record_sizes, section};
 use super::requests::{found, shard_at};
 use super::stream::Stream;
-use super::Clients;
 use crate::event_loop::context::{
     self, ClientQuery, Context, Failure, Page, Query, Read, ReadRequest, Reply, Response, Room,
     StreamOp, StreamReply, Waiter, Work,
@@ -328,7 +328,7 @@ impl Clients {
             }
             Ok(Step::Answer(answer)) => Ok(answer),
             Err(Failure::NeedsRoom(bytes)) => {
-                return self.park(cx, Parked::Query(request), bytes as usize)
+                return self.park(cx, Parked::Query(request), bytes as usize);
             }
             Err(failure) => Err(failure.to_client(is_write)),
         };

@@ -11,9 +11,9 @@ use felix_uring_protocol::auth::{
 };
 use felix_uring_protocol::catalog::StreamRoute;
 use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::client_code::of_route_refusal;
 use felix_uring_protocol::machines::ownership::RouteRefusal;
-use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::client::{
     ErrorCode, Features, Flags, Refusal, Request, ServerOffer,
 };

@@ -13,9 +13,9 @@ use felix_uring_protocol::machines::stream::Sequenced;
 use felix_uring_protocol::wire::client::{ProducerSequence, Refusal};
 use felix_uring_protocol::wire::internal::Payloads;
 
+use super::Router;
 use super::auth::Identity;
 use super::stream::Stream;
-use super::Router;
 use crate::event_loop::context::{BatchWaiter, ClientBatch, ClientPublish, StreamOp, Waiter, Work};
 use crate::event_loop::forwarding::ForwardedBatch;
 use crate::event_loop::host::Host;

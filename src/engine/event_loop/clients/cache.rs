@@ -18,7 +18,7 @@ use felix_uring_protocol::wire::client::messages::{
     CacheConditionResult, CacheOk, CacheValue, CounterValue, PlainOk,
 };
 use felix_uring_protocol::wire::client::{Answer, Blob, ErrorCode, Features, Refusal, Request};
-use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
+use felix_uring_protocol::wire::routing::{Routing, shard_for_key};
 
 use super::answers::Parked;
 use super::auth::Identity;

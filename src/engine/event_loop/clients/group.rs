@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_protocol::auth::{Action, Resource};
-use felix_uring_protocol::catalog::queue::{queue_of, GroupOrder};
 use felix_uring_protocol::catalog::RouteTable;
+use felix_uring_protocol::catalog::queue::{GroupOrder, queue_of};
 use felix_uring_protocol::limits::{
     MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES, USUAL_ANSWER_BYTES,
 };
@@ -28,11 +28,11 @@ use felix_uring_protocol::wire::client::messages::{
 };
 use felix_uring_protocol::wire::client::{Answer, Blob, Features, Message, Refusal, Request};
 
+use super::Clients;
 use super::answers::Parked;
 use super::auth::Identity;
 use super::requests::{found, shard_at};
 use super::stream::Stream;
-use super::Clients;
 use crate::event_loop::context::{
     self, ClientGroup, ClientQuery, Context, Failure, GroupWork, Query, Reply, Response, Room,
     Waiter, Work,

@@ -7,8 +7,8 @@ use felix_uring_protocol::machines::client_code;
 use felix_uring_protocol::machines::client_session::Isolation;
 use felix_uring_protocol::wire::client::{Refusal, ShardOwner};
 
-use super::stream::Stream;
 use super::Clients;
+use super::stream::Stream;
 use crate::event_loop::context::{Context, Timer};
 use crate::event_loop::host::Host;
 

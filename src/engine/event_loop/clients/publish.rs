@@ -13,12 +13,12 @@ use felix_uring_protocol::wire::client::{
 use felix_uring_protocol::wire::internal::Payloads;
 use felix_uring_protocol::wire::routing::shard_for_key;
 
+use super::Router;
 use super::acks::count_failed;
 use super::auth::Identity;
 use super::batch::{OpenBatches, Routed};
 use super::requests::{found, owner_of, shard_at};
 use super::stream::Stream;
-use super::Router;
 use crate::event_loop::context::ClientPublish;
 use crate::event_loop::host::Host;
 

@@ -13,9 +13,9 @@ use felix_uring_protocol::machines::quota::Direction;
 use felix_uring_protocol::wire::client::later::{GroupProbe, Inbound};
 use felix_uring_protocol::wire::client::{ErrorCode, Message, Refusal, Request, ToBroker};
 
+use super::Clients;
 use super::held::HoldCause;
 use super::stream::Stream;
-use super::Clients;
 use crate::event_loop::context::{Context, Meter, Throttled};
 use crate::event_loop::host::Host;
 

@@ -10,7 +10,7 @@ use felix_uring_protocol::machines::client_session::{Requested, Width};
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::forward::ForwardOp;
 use felix_uring_protocol::machines::outcome::{IndeterminateCause, Target, UnknownCause};
-use felix_uring_protocol::machines::ownership::{route_local, Load, LocalRoute, RouteRefusal};
+use felix_uring_protocol::machines::ownership::{Load, LocalRoute, RouteRefusal, route_local};
 use felix_uring_protocol::wire::client::later::{ClockReading, DurableShardsView, LaterRequest};
 use felix_uring_protocol::wire::client::messages::{
     BrokerAddress, CacheShardsView, OwnedKind, ProducerInitOk, RoutingMode, ShardOwnerView,
@@ -19,9 +19,9 @@ use felix_uring_protocol::wire::client::messages::{
 use felix_uring_protocol::wire::client::{ErrorCode, Features, Refusal, Request, ShardOwner};
 use felix_uring_protocol::wire::routing::Routing;
 
+use super::Router;
 use super::auth::Identity;
 use super::stream::Stream;
-use super::Router;
 use crate::event_loop::context::{self, Waiter, Work};
 use crate::event_loop::forwarding::{Done, ForwardBody, ForwardEnd, ForwardWork};
 use crate::event_loop::host::Host;

@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use felix_uring_protocol::limits::Limit;
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::cache::watch::WatchFilter;
 use felix_uring_protocol::machines::client_code::draining;
 use felix_uring_protocol::machines::client_session::ROOM_PATIENCE;
 use felix_uring_protocol::machines::subscription::StartPosition;
-use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::client::{ErrorCode, Refusal};
 
 use super::stream::Stream;
@@ -19,8 +19,7 @@ use crate::event_loop::context::{ClientSubscribe, Failure, Timer};
 use crate::event_loop::host::Host;
 
 const RETRY_PERIOD: Duration = Duration::from_millis(20);
-const NO_EVENT_STREAM: &str =
-    "the client grants no more event streams; close subscriptions or watches, or use a second client";
+const NO_EVENT_STREAM: &str = "the client grants no more event streams; close subscriptions or watches, or use a second client";
 
 /// A request for a subscription, or with a filter for a watch.
 pub(super) struct Opening {

@@ -6,25 +6,26 @@ use std::sync::Arc;
 use bytes::Bytes;
 use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::machines::client_session::{
-    classify_error, classify_inbound, classify_oversize_beyond, classify_publish,
-    session_with_frame_limit, DeclaredWidths, Incoming, RefusedFrame, Reply, Requested,
-    StreamAction, StreamDirection, StreamSession, Verdict,
+    DeclaredWidths, Incoming, RefusedFrame, Reply, Requested, StreamAction, StreamDirection,
+    StreamSession, Verdict, classify_error, classify_inbound, classify_oversize_beyond,
+    classify_publish, session_with_frame_limit,
 };
 use felix_uring_protocol::machines::quota::Direction;
 use felix_uring_protocol::machines::scheduler::Activity;
 use felix_uring_protocol::wire::client::later::Inbound;
 use felix_uring_protocol::wire::client::publish::PublishView;
 use felix_uring_protocol::wire::client::{
-    encode_message, Answer, EncodeError, ErrorCode, FatalReason, FrameError, FrameReader,
-    HeaderError, Layout, Message, ReadEvent, ReadLimits, Refusal, ToBroker, WireCode, HEADER_BYTES,
+    Answer, EncodeError, ErrorCode, FatalReason, FrameError, FrameReader, HEADER_BYTES,
+    HeaderError, Layout, Message, ReadEvent, ReadLimits, Refusal, ToBroker, WireCode,
+    encode_message,
 };
 
 use super::acks::count_refused_frame;
 use super::auth::{AwaitingKey, Identity};
 use super::batch::OpenBatches;
 use super::held::Held;
-use super::publish::{is_acked, Publish};
-use super::quota::{stores_more, StreamQuota};
+use super::publish::{Publish, is_acked};
+use super::quota::{StreamQuota, stores_more};
 use super::room::RoomWait;
 use super::usage::StreamUsage;
 use super::{Connection, Router, Shared};

@@ -6,21 +6,21 @@ use felix_uring_protocol::auth::{Action, Resource};
 use felix_uring_protocol::catalog::{RouteTable, ShardRoute};
 use felix_uring_protocol::ids::Offset;
 use felix_uring_protocol::machines::client_code::invalid;
-use felix_uring_protocol::machines::client_session::{cursor_error, subscribed, Requested};
+use felix_uring_protocol::machines::client_session::{Requested, cursor_error, subscribed};
 use felix_uring_protocol::machines::subscription::{Opened, Readable, StartPosition, Subscription};
 use felix_uring_protocol::wire::client::messages::{EventStreamHello, StartAt, Subscribe};
 use felix_uring_protocol::wire::client::{
-    encode_message, Answer, ErrorCode, Features, Flags, Refusal, RetryClass,
+    Answer, ErrorCode, Features, Flags, Refusal, RetryClass, encode_message,
 };
 
+use super::Clients;
 use super::auth::Identity;
 use super::events::Share;
 use super::requests::{found, shard_at};
 use super::room::Opening;
-use super::stream::{send, Stream};
+use super::stream::{Stream, send};
 use super::subscriptions::{Subscriber, Watch};
 use super::watch::watch_work;
-use super::Clients;
 use crate::event_loop::context::{
     ClientSubscribe, Context, Failure, Read, ReadRequest, Waiter, Work,
 };
@@ -171,7 +171,7 @@ impl<H: Host> Stream<'_, H> {
                 note,
             ),
             Err(why @ (Failure::Moved | Failure::NotReady)) => {
-                return Err(why.to_client(false).into())
+                return Err(why.to_client(false).into());
             }
             Ok(_) | Err(_) => {
                 let refusal = Refusal::new(ErrorCode::Storage, "the log cannot be read");

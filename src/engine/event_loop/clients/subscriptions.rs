@@ -13,9 +13,10 @@ use felix_uring_protocol::auth::{Denial, Grant};
 use felix_uring_protocol::catalog::{NameMap, NameSet};
 use felix_uring_protocol::ids::{Generation, Offset, ShardId};
 use felix_uring_protocol::limits::SNAPSHOT_KEYS_PER_CORE;
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::cache::watch::{Held, WatchFilter};
 use felix_uring_protocol::machines::client_session::{
-    event_stream_end, resume_allowance, watch_end, EventStreamEnd,
+    EventStreamEnd, event_stream_end, resume_allowance, watch_end,
 };
 use felix_uring_protocol::machines::quota::Direction;
 use felix_uring_protocol::machines::scheduler::Activity;
@@ -23,10 +24,9 @@ use felix_uring_protocol::machines::shares::{Pool, Queues, Tenant};
 use felix_uring_protocol::machines::subscription::{
     Delivery, EndReason, Ended, Subscription, SubscriptionLimits, SubscriptionStep,
 };
-use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::client::answers::{ErrorAnswer, SubscriptionLagged};
 use felix_uring_protocol::wire::client::later::SubscriptionEnded;
-use felix_uring_protocol::wire::client::{encode_message, Answer, ClientOffer, Features, Flags};
+use felix_uring_protocol::wire::client::{Answer, ClientOffer, Features, Flags, encode_message};
 
 use super::access::refusal_of;
 use super::auth::Identity;

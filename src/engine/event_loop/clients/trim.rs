@@ -18,7 +18,7 @@ use felix_uring_protocol::wire::client::{Answer, Blob, ErrorCode, Features, Refu
 
 use super::auth::Identity;
 use super::requests::{found, shard_at};
-use super::stream::{client_code, Stream};
+use super::stream::{Stream, client_code};
 use crate::event_loop::context::{
     ClientQuery, Failure, Query, Reply, Response, StreamOp, StreamReply, TrimOp, TrimReply, Work,
 };
@@ -75,7 +75,7 @@ impl<H: Host> Stream<'_, H> {
                 return self.answer_later(&answer);
             }
             Ok(Response::Stream(StreamReply::Mismatch { tail })) => {
-                return self.answer(super::at_leader::mismatch(request_id, tail))
+                return self.answer(super::at_leader::mismatch(request_id, tail));
             }
             Ok(Response::Stream(StreamReply::Trim(TrimReply::PastTail))) => {
                 invalid("the offset lies beyond the end of the shard").with_reason("trim_past_tail")

@@ -12,10 +12,11 @@ use felix_uring_protocol::machines::cache::{CacheReply, CacheRequest, Operation,
 use felix_uring_protocol::machines::client_code::invalid;
 use felix_uring_protocol::machines::client_session::Requested;
 use felix_uring_protocol::machines::subscription::{Readable, StartPosition};
-use felix_uring_protocol::wire::client::messages::{CacheWatch, CacheWatchStarted, WatchTarget};
 use felix_uring_protocol::wire::client::Refusal;
-use felix_uring_protocol::wire::routing::{shard_for_key, Routing};
+use felix_uring_protocol::wire::client::messages::{CacheWatch, CacheWatchStarted, WatchTarget};
+use felix_uring_protocol::wire::routing::{Routing, shard_for_key};
 
+use super::Clients;
 use super::auth::Identity;
 use super::cache::check_sizes;
 use super::requests::{found, shard_at};
@@ -23,7 +24,6 @@ use super::room::Opening;
 use super::stream::Stream;
 use super::subscribe::NotStarted;
 use super::subscriptions::Watch;
-use super::Clients;
 use crate::event_loop::context::{ClientSubscribe, Context, Failure, Work};
 use crate::event_loop::host::Host;
 
@@ -53,7 +53,7 @@ pub(super) fn watched_shard<'r>(
         (Some(WatchTarget::Prefix(_)), None) if shards > 1 => {
             return Err(invalid(
                 "a watch of a prefix must name one of the cache's shards",
-            ))
+            ));
         }
         (Some(WatchTarget::Prefix(_)), shard) => shard.unwrap_or(0),
         (None, _) => return Err(invalid("a watch has either a key or a prefix")),

@@ -9,7 +9,7 @@ use felix_uring_protocol::machines::scheduler::{Activity, IN_FLIGHT_BYTES};
 use felix_uring_protocol::machines::shares::{Pool, Queues, Tenant};
 use storage_uring::{LogRef, ReadError};
 
-use super::{clip, Context, ReadResult, Reader, Slots};
+use super::{Context, ReadResult, Reader, Slots, clip};
 use crate::event_loop::host::{Host, Storage};
 
 /// Disk reads of one core in flight at once, however deep the queue: each holds a buffer.

@@ -8,9 +8,9 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::stream::{into_events, Label};
-use felix_uring_protocol::wire::client::event::EventsView;
+use felix_uring_protocol::machines::stream::{Label, into_events};
 use felix_uring_protocol::wire::client::EncodeError;
+use felix_uring_protocol::wire::client::event::EventsView;
 use felix_uring_protocol::wire::internal::RecordRole;
 use storage_uring::ReadBatch;
 

@@ -12,12 +12,12 @@ use felix_uring_protocol::ids::{Generation, Offset, ShardId};
 use felix_uring_protocol::machines::outcome::Appended;
 use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::machines::stream::Labels;
-use felix_uring_protocol::wire::internal::{Payloads, MAX_RUN_ENTRIES};
+use felix_uring_protocol::wire::internal::{MAX_RUN_ENTRIES, Payloads};
 
 use super::publishers::push_label;
 use super::{
-    push_growing, ClientBatch, Context, Entry, Failure, Publishers, Run, RunReply, Slots, Waiter,
-    FULL_RUN_BYTES,
+    ClientBatch, Context, Entry, FULL_RUN_BYTES, Failure, Publishers, Run, RunReply, Slots, Waiter,
+    push_growing,
 };
 use crate::event_loop::host::Host;
 

@@ -78,7 +78,9 @@ impl<H: Host> Context<H> {
         };
         self.held.full_rounds = rounds;
         if rounds == FULL_AFTER {
-            tracing::error!("the disk is full: publishes and puts are refused, while reads, positions and deletes go on; lower retention, remove a stream or add space");
+            tracing::error!(
+                "the disk is full: publishes and puts are refused, while reads, positions and deletes go on; lower retention, remove a stream or add space"
+            );
         } else if rounds == 0 && before >= FULL_AFTER {
             tracing::info!("the disk has room again");
         }

@@ -6,8 +6,8 @@
 
 use std::ops::Range;
 
-use felix_uring_protocol::catalog::queue::{queue_of, QueueSettings};
 use felix_uring_protocol::catalog::NameMap;
+use felix_uring_protocol::catalog::queue::{QueueSettings, queue_of};
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::machines::group::backlog::BacklogMeter;
 use storage_uring::LogRef;

@@ -2,14 +2,14 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use felix_uring_protocol::catalog::{NameMap, Quotas};
 use felix_uring_protocol::ids::{ShardId, TenantId};
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::quota::{Allowance, CoreUse, Direction, Limiter, Totals, Use};
 use felix_uring_protocol::machines::scheduler::Activity;
-use felix_uring_protocol::machines::MonoTime;
 
 use super::{Context, Timer};
 use crate::event_loop::host::Host;

@@ -35,8 +35,8 @@ use std::time::Instant;
 use felix_uring_protocol::auth::Verifier;
 use felix_uring_protocol::catalog::{Catalog, Consistency, NodeIdx, RouteTable};
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use felix_uring_protocol::machines::stop::Stop;
 use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::machines::stop::Stop;
 
 use super::host::{Host, Limits};
 use super::settings::{CoreSettings, Setup};
@@ -49,19 +49,19 @@ pub(super) use event_chunk::{EventChunk, EventChunks, EventFields};
 pub(super) use exchange::Ticket;
 pub(super) use failure::{Failure, FullBacklog};
 pub(super) use gather::BatchWaiter;
-pub(super) use message::{
-    of_public, GroupWork, Inspection, Listing, Read, ReadRequest, Reply, Request, Response,
-    SharedBatches, StreamOp, StreamReply, TrimOp, TrimReply, WatchRead, Work,
-};
 pub use message::{Control, CoreMessage};
+pub(super) use message::{
+    GroupWork, Inspection, Listing, Read, ReadRequest, Reply, Request, Response, SharedBatches,
+    StreamOp, StreamReply, TrimOp, TrimReply, WatchRead, Work, of_public,
+};
 pub(super) use meters::{Admission, Meter, Throttled};
 pub(super) use publishers::Publishers;
 pub use retention::shard_of;
 pub(super) use retention::{follower_bound, key_of_queue, key_of_stream};
-pub(super) use runs::{push_growing, Entry, Run, RunReply, FULL_RUN_BYTES};
-pub(super) use slots::{slot_of, Slots};
+pub(super) use runs::{Entry, FULL_RUN_BYTES, Run, RunReply, push_growing};
+pub(super) use slots::{Slots, slot_of};
 pub(super) use storage::{
-    clip, log_name, BackupRead, Fetch, ReadResult, Reader, StreamWrite, Writer,
+    BackupRead, Fetch, ReadResult, Reader, StreamWrite, Writer, clip, log_name,
 };
 pub(super) use sweep::{Slice, Sweep};
 pub(super) use timers::{Alarm, Timer};

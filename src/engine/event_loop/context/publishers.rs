@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use felix_uring_protocol::auth::Grant;
-use felix_uring_protocol::machines::stream::{plain_label, Labels, PLAIN_LABEL_BYTES};
+use felix_uring_protocol::machines::stream::{Labels, PLAIN_LABEL_BYTES, plain_label};
 use felix_uring_protocol::wire::internal::{Mark, RecordRole};
 
 #[derive(Clone)]

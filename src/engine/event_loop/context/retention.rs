@@ -16,11 +16,11 @@ use std::sync::Arc;
 
 use felix_uring_protocol::catalog::RouteTable;
 use felix_uring_protocol::ids::{Namespace, ShardId, ShardKind, StreamName, TenantId};
-use felix_uring_protocol::machines::agreement::{stream_key, Limits};
+use felix_uring_protocol::machines::agreement::{Limits, stream_key};
 use storage_uring::{LogKind, LogName, LogRef, Retention, Trim};
 
-use super::storage::log_name;
 use super::Context;
+use super::storage::log_name;
 use crate::event_loop::host::{Host, Storage};
 
 /// Log lines about trims in one round of housekeeping. The others wait, and a log's trims are joined meanwhile.

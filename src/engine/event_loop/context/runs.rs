@@ -105,7 +105,11 @@ pub(super) struct Runs {
 
 impl<H: Host> Context<H> {
     /// Takes on the run with this ticket. Returns what gives the ticket of an entry, from its id.
-    pub(crate) fn begin_run(&mut self, ticket: Ticket, run: &Run) -> impl Fn(u8) -> Ticket {
+    pub(crate) fn begin_run(
+        &mut self,
+        ticket: Ticket,
+        run: &Run,
+    ) -> impl Fn(u8) -> Ticket + use<H> {
         let core = self.index;
         let id = self.runs.served.insert(ServedRun {
             ticket,

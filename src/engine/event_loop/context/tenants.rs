@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use felix_uring_protocol::catalog::{Catalog, NameMap};
 use felix_uring_protocol::ids::TenantId;
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::scheduler::{Activity, Scheduler};
 use felix_uring_protocol::machines::shares::{Cap, Pool, Queues, Tenant};
-use felix_uring_protocol::machines::MonoTime;
 
 use super::{Context, Request, Ticket, Work};
 use crate::event_loop::host::Host;
@@ -155,7 +155,7 @@ impl<H: Host> Context<H> {
             | Work::GroupWrite(..) => return true,
             Work::Cancel => return is_first && is_first_read,
             Work::Read(_) | Work::Watch(_) => {
-                return is_first_read && self.start_slice(tenant, Activity::Reading)
+                return is_first_read && self.start_slice(tenant, Activity::Reading);
             }
             work => work.is_client_write(),
         };

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use felix_uring_protocol::machines::admission::{Path, Permit, EXPIRY_PERIOD};
-use felix_uring_protocol::machines::outcome::Target;
 use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::machines::admission::{EXPIRY_PERIOD, Path, Permit};
+use felix_uring_protocol::machines::outcome::Target;
 
-use super::{counts, current_owner, ForwardBody, ForwardFailure, ForwardWork, Forwards};
+use super::{ForwardBody, ForwardFailure, ForwardWork, Forwards, counts, current_owner};
 use crate::event_loop::context::{Context, Timer};
 use crate::event_loop::host::Host;
 use crate::event_loop::links::Links;

@@ -11,8 +11,8 @@ use felix_uring_protocol::machines::cache::{CacheRequest, Operation};
 use felix_uring_protocol::machines::forward::ForwardOp;
 use felix_uring_protocol::machines::outcome::{ForwardKind, Target};
 use felix_uring_protocol::wire::internal::{
-    encode_into, forward_publish_parts_in, AckMode, CacheOp, Credential, EncodeError, Extension,
-    Message, Payloads, ShardRef, Text,
+    AckMode, CacheOp, Credential, EncodeError, Extension, Message, Payloads, ShardRef, Text,
+    encode_into, forward_publish_parts_in,
 };
 
 use crate::event_loop::context::{ClientBatch, ClientCache};

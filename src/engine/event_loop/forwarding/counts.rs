@@ -6,7 +6,7 @@ use felix_uring_protocol::machines::outcome::{
 };
 
 use super::{ForwardBody, ForwardEnd, ForwardFailure, Pending};
-use crate::event_loop::context::{peer_code, Context, Failure};
+use crate::event_loop::context::{Context, Failure, peer_code};
 use crate::event_loop::host::Host;
 use crate::metrics::{self, CoreMetrics};
 

@@ -46,9 +46,11 @@ impl ForwardFailure {
             Self::Refused(refused) => return of_refused(refused),
             Self::Indeterminate(cause) => return of_indeterminate(op, *cause),
             Self::Uncommitted(failure) if !op.is_write() => {
-                return failure.to_client(false).with_class(RetryClass::Retry)
+                return failure.to_client(false).with_class(RetryClass::Retry);
             }
-            Self::Uncommitted(failure) | Self::Declined(failure) => return failure.to_client(op.is_write()),
+            Self::Uncommitted(failure) | Self::Declined(failure) => {
+                return failure.to_client(op.is_write());
+            }
             Self::Stopping => return draining(),
             Self::QueueFull => {
                 "too much waits for the owner (peer-in-flight-bytes), which answers too slowly; send less"

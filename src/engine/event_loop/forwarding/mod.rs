@@ -326,7 +326,7 @@ impl Forwards {
             // The route is looked up again.
             Err(Failure::Moved) => SendResult::Error(PeerError::bare(PeerCode::StaleRoute)),
             Err(failure @ (Failure::NeedsRoom(_) | Failure::Backlog(_) | Failure::OVERFLOW)) => {
-                return self.finish(cx, id, Err(ForwardFailure::Declined(failure)))
+                return self.finish(cx, id, Err(ForwardFailure::Declined(failure)));
             }
             Err(failure) => {
                 let (code, detail) = failure.to_peer();

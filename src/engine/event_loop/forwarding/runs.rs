@@ -12,22 +12,22 @@ use std::sync::Arc;
 
 use felix_uring_protocol::catalog::{NodeIdx, ShardRoute};
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::admission::Permit;
-use felix_uring_protocol::machines::convert::{failure_of_entry, PeerReply};
+use felix_uring_protocol::machines::convert::{PeerReply, failure_of_entry};
 use felix_uring_protocol::machines::forward_order::Turn;
 use felix_uring_protocol::machines::outcome::{ForwardKind, SendResult, Target, UnknownCause};
 use felix_uring_protocol::machines::peer::StreamSlot;
 use felix_uring_protocol::machines::shares::Tenant;
-use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{
-    EntryOutcome, OutgoingSection, Payloads, RunAnswer, RunEntry, MAX_RUN_ENTRIES,
+    EntryOutcome, MAX_RUN_ENTRIES, OutgoingSection, Payloads, RunAnswer, RunEntry,
 };
 
 use super::admission::{Admitted, Unsent};
 use super::order::{EntryPlace, OrderKey};
-use super::pending::{stream_of_origin, Pending};
+use super::pending::{Pending, stream_of_origin};
 use super::{ForwardBody, ForwardWork, Forwards, Sender};
-use crate::event_loop::context::{push_growing, ClientBatch, Context, StoredBatch, FULL_RUN_BYTES};
+use crate::event_loop::context::{ClientBatch, Context, FULL_RUN_BYTES, StoredBatch, push_growing};
 use crate::event_loop::host::Host;
 use crate::event_loop::internal_fault::internal_fault;
 use crate::event_loop::links::{LinkId, LinkPlace, Links, OutgoingRun, RunKind};

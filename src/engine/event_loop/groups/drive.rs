@@ -5,16 +5,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::cache::{CacheLog, CacheRequest, Operation};
-use felix_uring_protocol::machines::group::entry::{dead_key, DeadEntry};
+use felix_uring_protocol::machines::group::entry::{DeadEntry, dead_key};
 use felix_uring_protocol::machines::group::queue::QueueGroup;
 use felix_uring_protocol::machines::group::{Group, GroupAction, GroupRefusal, GroupReply};
-use felix_uring_protocol::machines::stream::{into_events, Label};
-use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::machines::stream::{Label, into_events};
 use storage_uring::{LogRef, ReadBatch};
 
 use super::reads::MAX_KEPT_BYTES;
-use super::{wall_ms, Caches, Groups};
+use super::{Caches, Groups, wall_ms};
 use crate::event_loop::context::{
     Context, GroupKey, GroupWrite, Read, ReadRequest, Reply, Request, Response, Timer, Waiter, Work,
 };

@@ -14,9 +14,9 @@ use felix_uring_protocol::machines::group::queue::QueueGroup;
 use felix_uring_protocol::machines::group::stored::GroupLogs;
 use storage_uring::LogRef;
 
-use super::stored::{load_logs, logs_of, GROUP_LOGS};
+use super::stored::{GROUP_LOGS, load_logs, logs_of};
 use super::{Caches, Context, Failure, GroupKey, Groups, Host, Leading, Storage};
-use crate::event_loop::context::{log_name, FullBacklog};
+use crate::event_loop::context::{FullBacklog, log_name};
 use crate::throttle::Throttle;
 
 /// How often a core says that it refuses publishes.

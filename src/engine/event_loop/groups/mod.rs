@@ -29,7 +29,7 @@ use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::ids::{Generation, ShardId};
 use felix_uring_protocol::limits::{Limit, MAX_GROUP_HELD_PER_CORE};
 use felix_uring_protocol::machines::cache::{CacheFailure, CacheLog};
-use felix_uring_protocol::machines::group::entry::{restore, KnownEnds};
+use felix_uring_protocol::machines::group::entry::{KnownEnds, restore};
 use felix_uring_protocol::machines::group::progress::Progress;
 use felix_uring_protocol::machines::group::queue::QueueGroup;
 use felix_uring_protocol::machines::group::{Group, GroupAction, GroupOp, GroupRefusal};

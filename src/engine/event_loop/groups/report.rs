@@ -12,7 +12,7 @@ use storage_uring::LogRef;
 
 use super::stored::{led_stream, load_logs, logs_of, stream_groups};
 use super::{Caches, Groups, Host, Leading};
-use crate::event_loop::context::{key_of_stream, Failure, Reply, Response};
+use crate::event_loop::context::{Failure, Reply, Response, key_of_stream};
 use crate::shared::lag::{CoreLag, GroupLag, MAX_ROWS};
 
 /// Groups in one answer to a client, which then needs no reserved room.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::limits::{Limit, MAX_GROUPS_PER_CORE, MAX_GROUP_HELD_PER_CORE};
+use felix_uring_protocol::limits::{Limit, MAX_GROUP_HELD_PER_CORE, MAX_GROUPS_PER_CORE};
 use felix_uring_protocol::machines::cache::CacheLog;
 use felix_uring_protocol::machines::shares::Tenant;
 

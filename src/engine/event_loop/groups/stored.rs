@@ -94,7 +94,7 @@ impl Groups {
         &'a self,
         logs: &'a GroupLogs<'a>,
         shard: &ShardId,
-    ) -> impl Iterator<Item = StoredGroup<'a>> {
+    ) -> impl Iterator<Item = StoredGroup<'a>> + use<'a> {
         let unstored = self.unstored_in(logs, shard, (Bound::Unbounded, Bound::Unbounded));
         logs.groups().chain(unstored.map(|name| logs.group(name)))
     }
@@ -105,7 +105,7 @@ impl Groups {
         logs: &'a GroupLogs<'a>,
         shard: &ShardId,
         names: (Bound<&'a str>, Bound<&'a str>),
-    ) -> impl Iterator<Item = &'a str> {
+    ) -> impl Iterator<Item = &'a str> + use<'a> {
         let groups = self.shards.get(shard).into_iter();
         let running = groups.flat_map(move |groups| groups.range::<str, _>(names));
         running

@@ -7,9 +7,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::etcd::notice::{Fenced, Notice};
-use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId};
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::outcome::SendResult;

@@ -11,7 +11,7 @@ use felix_uring_protocol::machines::peer::REPLICATION_SLOT;
 use felix_uring_protocol::machines::replication::leader::Answered;
 use felix_uring_protocol::wire::internal::{Extension, ExtensionKind, FetchAnswer, FetchRequest};
 
-use super::{own_request, Links, Requester};
+use super::{Links, Requester, own_request};
 use crate::event_loop::context::{Context, Slots};
 use crate::event_loop::host::Host;
 

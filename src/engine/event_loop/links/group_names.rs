@@ -9,7 +9,7 @@ use felix_uring_protocol::machines::group::names;
 use felix_uring_protocol::machines::peer::StreamSlot;
 use felix_uring_protocol::wire::internal::Extension;
 
-use super::{own_request, Links, Requester};
+use super::{Links, Requester, own_request};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
 use crate::shared::groups::REPORT_PERIOD;

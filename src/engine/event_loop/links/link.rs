@@ -5,21 +5,21 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use felix_uring_protocol::ids::{CorrelationId, NodeId};
-use felix_uring_protocol::machines::convert::{decode_answer, BadAnswer, PeerReply};
+use felix_uring_protocol::machines::convert::{BadAnswer, PeerReply, decode_answer};
 use felix_uring_protocol::machines::handshake::CloseCause;
 use felix_uring_protocol::machines::outcome::{Appended, SendResult};
 use felix_uring_protocol::machines::peer::{
-    Answer, ConnectionEpoch, LinkClose, LinkPhase, PeerLink, StreamSlot, ALL_STREAMS,
+    ALL_STREAMS, Answer, ConnectionEpoch, LinkClose, LinkPhase, PeerLink, StreamSlot,
 };
 use felix_uring_protocol::wire::internal::{
-    encode, CredentialHandles, Extension, ExtensionKind, Frame, FrameReader, Hello, Message,
-    RunAnswer, Text,
+    CredentialHandles, Extension, ExtensionKind, Frame, FrameReader, Hello, Message, RunAnswer,
+    Text, encode,
 };
 
-use super::liveness::Liveness;
-use super::places::{with_own_requests, Places};
-use super::report::{close_cause, closed_by_us, LinkErrors};
 use super::Requester;
+use super::liveness::Liveness;
+use super::places::{Places, with_own_requests};
+use super::report::{LinkErrors, close_cause, closed_by_us};
 use crate::event_loop::context::{Alarm, Context, Timer};
 use crate::event_loop::host::{Host, Network};
 use crate::event_loop::internal_fault::internal_fault;

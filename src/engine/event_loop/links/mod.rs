@@ -31,10 +31,10 @@ use felix_uring_protocol::wire::internal::{Extension, RunAnswer};
 
 use super::context::{Context, Slots};
 use super::host::Host;
-use super::replication::{batch_answers, Leader, LinkState, Outgoing};
+use super::replication::{Leader, LinkState, Outgoing, batch_answers};
 use crate::shared::PeerSnapshot;
 use crate::transport::{CloseReason, ConnId, StreamId};
-use link::{Link, Support, PROBE_BYTES};
+use link::{Link, PROBE_BYTES, Support};
 
 pub(super) use fetches::{FetchResult, Fetcher, NoAnswer};
 pub(super) use places::LinkPlace;
@@ -354,7 +354,7 @@ impl Links {
                     result,
                 }) => match token {
                     Requester::Forward(token) | Requester::VersionedForward(token) => {
-                        return Some((token, ForwardEvent::Done(sent_as, result)))
+                        return Some((token, ForwardEvent::Done(sent_as, result)));
                     }
                     Requester::Leader(token) => leader.handle_response(cx, token, result),
                     Requester::Survey => {

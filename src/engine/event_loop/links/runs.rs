@@ -9,10 +9,10 @@ use felix_uring_protocol::machines::correlation::Family;
 use felix_uring_protocol::machines::outcome::ForwardKind;
 use felix_uring_protocol::machines::peer::{Request, StreamSlot};
 use felix_uring_protocol::wire::internal::{
-    run_frame, Credential, Extension, OutgoingSection, RunAnswer, SharedRunHead,
+    Credential, Extension, OutgoingSection, RunAnswer, SharedRunHead, run_frame,
 };
 
-use super::link::{Connection, Support, PROBE_BYTES};
+use super::link::{Connection, PROBE_BYTES, Support};
 use super::{Link, LinkId, LinkPlace, Links, Requester};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;

@@ -1,20 +1,20 @@
 //! Core 0 asks the other brokers for their clocks and retention limits, and says where they differ.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use felix_uring_protocol::catalog::RouteTable;
 use felix_uring_protocol::ids::{NodeId, ShardKind};
 use felix_uring_protocol::machines::agreement::{
-    Concern, LimitTable, Limits, Report, Survey, OBEYS_TRIMS,
+    Concern, LimitTable, Limits, OBEYS_TRIMS, Report, Survey,
 };
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::outcome::SendResult;
 use felix_uring_protocol::machines::peer::{Request, StreamSlot};
 
 use super::{Links, Requester};
-use crate::event_loop::context::{key_of_queue, key_of_stream, Context};
+use crate::event_loop::context::{Context, key_of_queue, key_of_stream};
 use crate::event_loop::host::Host;
 
 const QUESTION_BYTES: u32 = 28;
@@ -160,7 +160,10 @@ impl Surveyor {
         // A second or two may be no more than the time that an answer took.
         let is_delayed = delay_s > 2;
         if !std::mem::replace(&mut self.is_delayed, is_delayed) && is_delayed {
-            tracing::warn!(delay_s, "deletion by age is suspended for records that are young by a clock that is or was behind; byte limits still apply");
+            tracing::warn!(
+                delay_s,
+                "deletion by age is suspended for records that are young by a clock that is or was behind; byte limits still apply"
+            );
         }
         cx.metrics.clocks_wrong.set(clocks);
         cx.metrics.retention_defaults_differing.set(defaults);

@@ -11,7 +11,7 @@ use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::outcome::SendResult;
 use felix_uring_protocol::machines::quota::decode_report;
 
-use super::{survey, Links, Requester};
+use super::{Links, Requester, survey};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
 

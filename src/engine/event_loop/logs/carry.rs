@@ -5,16 +5,16 @@
 //!
 //! Bound: each shard has one read or one append of copies in flight.
 
-use std::sync::atomic::Ordering;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
-use felix_uring_protocol::machines::stream::{CarryStep, CarryView, Labels, Obstacle, COPY_MARK};
+use felix_uring_protocol::machines::stream::{COPY_MARK, CarryStep, CarryView, Labels, Obstacle};
 use storage_uring::{LogRef, ReadError};
 
-use super::indexed::{Indexed, CHUNK_BYTES};
 use super::Logs;
+use super::indexed::{CHUNK_BYTES, Indexed};
 use crate::event_loop::context::{Context, Failure, ReadResult, Reader, Writer};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;

@@ -28,7 +28,7 @@ use super::replication::Leading;
 use crate::throttle::Throttle;
 
 pub use bulk::bulk_queued_bytes;
-pub(super) use indexed::{handle_stream_write, StreamRequest};
+pub(super) use indexed::{StreamRequest, handle_stream_write};
 pub(super) use read::disk_reply;
 pub(super) use watch::watch_reply;
 

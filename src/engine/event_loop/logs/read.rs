@@ -12,8 +12,8 @@ use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::Logs;
 use crate::event_loop::context::{
-    clip, Context, EventChunk, Failure, Read, ReadRequest, ReadResult, Reader, Reply, Response,
-    Ticket,
+    Context, EventChunk, Failure, Read, ReadRequest, ReadResult, Reader, Reply, Response, Ticket,
+    clip,
 };
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
@@ -83,7 +83,7 @@ impl Logs {
             ReadRequest::Bounds | ReadRequest::Latest | ReadRequest::Range { .. }
                 if readable == Readable::NoMark =>
             {
-                return cx.reply(ticket, Err(Failure::NotReady))
+                return cx.reply(ticket, Err(Failure::NotReady));
             }
             ReadRequest::Bounds | ReadRequest::Latest | ReadRequest::Range { .. } => {
                 let bounds = Read::Bounds {

@@ -5,12 +5,12 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::stream::{empty_copy, HeadTrim, Labels, COPY_MARK};
+use felix_uring_protocol::machines::stream::{COPY_MARK, HeadTrim, Labels, empty_copy};
 use storage_uring::{ControlEvent, LogRef};
 
-use super::carry::{self, followers};
-use super::indexed::{answer, writer, Indexed, StreamRequest};
 use super::Logs;
+use super::carry::{self, followers};
+use super::indexed::{Indexed, StreamRequest, answer, writer};
 use crate::event_loop::context::{Failure, StreamReply, TrimOp, TrimReply, Writer};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;

@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::machines::cache::watch::{changed_key, event_of, Held, WatchFilter};
+use felix_uring_protocol::machines::cache::watch::{Held, WatchFilter, changed_key, event_of};
 use felix_uring_protocol::machines::client_session::LargeAnswer;
 use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::Logs;
 use crate::event_loop::context::{
-    clip, Context, EventChunk, Failure, Read, ReadResult, Reader, Reply, Request, Response, Ticket,
-    WatchRead, Work,
+    Context, EventChunk, Failure, Read, ReadResult, Reader, Reply, Request, Response, Ticket,
+    WatchRead, Work, clip,
 };
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;

@@ -8,20 +8,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use felix_uring_protocol::catalog::{ShardRoute, StreamRoute};
 use felix_uring_protocol::ids::CorrelationId;
-use felix_uring_protocol::machines::outcome::PeerCode;
-use felix_uring_protocol::machines::replication::types::kind_of;
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
-use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_protocol::machines::replication::ReplicaLogKey;
+use felix_uring_protocol::machines::replication::types::kind_of;
+use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::wire::internal::{
     BatchAnswer, BatchInFrame, Extension, Kind, ShardRef, Text,
 };
 
+use super::Peers;
 use super::requests::{find_stream, is_foreign};
 use super::stream::PeerStream;
-use super::Peers;
 use crate::event_loop::context::{
-    peer_code, Context, Failure, Request, SharedBatches, Waiter, Work,
+    Context, Failure, Request, SharedBatches, Waiter, Work, peer_code,
 };
 use crate::event_loop::host::Host;
 use crate::transport::{ConnId, StreamId};
@@ -85,7 +85,7 @@ impl<H: Host> PeerStream<'_, H> {
         let batches = match BatchInFrame::read_all(body.clone()) {
             Ok(batches) => batches,
             Err(error) => {
-                return self.refuse_unreadable(Kind::ReplicateRecords, correlation, error)
+                return self.refuse_unreadable(Kind::ReplicateRecords, correlation, error);
             }
         };
         let mut frame = SharedFrame {

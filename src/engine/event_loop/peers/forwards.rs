@@ -13,13 +13,13 @@ use felix_uring_protocol::machines::cache::{CacheFailure, CacheRequest};
 use felix_uring_protocol::machines::convert::forward_op_of;
 use felix_uring_protocol::machines::outcome::{PeerCode, Target};
 use felix_uring_protocol::machines::ownership::{
-    admit_forward, CredentialVerdict, ForwardAdmission, Load,
+    CredentialVerdict, ForwardAdmission, Load, admit_forward,
 };
 use felix_uring_protocol::wire::internal::{
     CacheOp, Credential, ForwardPublish, Kind, Message, MultiPublish, NotLeader, Text,
 };
 
-use super::requests::{find_route, find_stream, names, RequestId};
+use super::requests::{RequestId, find_route, find_stream, names};
 use super::stream::{PeerRefusal, PeerStream};
 use crate::event_loop::context::{Failure, Publishers, Request, Work};
 use crate::event_loop::host::Host;

@@ -7,8 +7,8 @@
 //! cannot see their age.
 
 use felix_uring_protocol::catalog::NameSet;
-use felix_uring_protocol::machines::shares::{Pool, Tenant};
 use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::machines::shares::{Pool, Tenant};
 
 use super::stream::StreamState;
 use crate::event_loop::context::Context;

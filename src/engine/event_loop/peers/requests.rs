@@ -12,15 +12,15 @@ use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::machines::cache::{CacheFailure, CacheReply, CacheRequest};
 use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::machines::ownership::names_are_complete;
+use felix_uring_protocol::machines::replication::ReplicateAnswer;
 use felix_uring_protocol::machines::replication::frames::RequestFrame;
 use felix_uring_protocol::machines::replication::types::kind_of;
-use felix_uring_protocol::machines::replication::ReplicateAnswer;
 use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::machines::stream::is_valid_commit;
 use felix_uring_protocol::wire::internal::{
-    correlation_of, publish_ok_frame, refusal, replicate_ok_frame, BodyError, CacheOk,
-    ConditionalOk, Extension, ExtensionKind, Kind, Message, Payloads, RecordRole, ReplicaLog,
-    ShardRef, Text,
+    BodyError, CacheOk, ConditionalOk, Extension, ExtensionKind, Kind, Message, Payloads,
+    RecordRole, ReplicaLog, ShardRef, Text, correlation_of, publish_ok_frame, refusal,
+    replicate_ok_frame,
 };
 
 use super::runs::Answered;
@@ -108,7 +108,7 @@ impl<H: Host> PeerStream<'_, H> {
                 return self.answer_extension(&answer);
             }
             Ok(Extension::GroupNames { correlation, names }) => {
-                return self.take_group_names(correlation, &names)
+                return self.take_group_names(correlation, &names);
             }
             Ok(Extension::Directory {
                 correlation,
@@ -123,22 +123,22 @@ impl<H: Host> PeerStream<'_, H> {
                 return match self.state.credentials.resolve(frame) {
                     Ok(frames) => self.state.unserved = frames,
                     Err(fault) => self.close_for_unreadable(fault.reason()),
-                }
+                };
             }
             Ok(Extension::Run(run)) => return self.serve_run(leader, run.into()),
             Ok(Extension::SharedRun(run)) => return self.serve_run(leader, run),
             Ok(Extension::RunProbe(id) | Extension::SharedRunProbe(id)) => {
-                return self.answer_run(id, Vec::new(), Answered::Wholly)
+                return self.answer_run(id, Vec::new(), Answered::Wholly);
             }
             // A refusal would answer only the first of its publishes, and the frame may have carried a credential.
             Err(_) if kind == Kind::AuthorizedForwardPublish => {
-                return self.close_for_unreadable("a frame of several publishes cannot be read")
+                return self.close_for_unreadable("a frame of several publishes cannot be read");
             }
             Ok(Extension::Fence { shard, log, .. }) => {
                 return match self.check_certified() {
                     Ok(()) => self.submit_unrouted(id, &shard, log, Work::Fence, 0),
                     Err(refusal) => self.refuse(kind, id, refusal),
-                }
+                };
             }
             Ok(Extension::Backup(request)) => return self.backup(request),
             Ok(Extension::Fetch(request)) => return self.fetch(request),

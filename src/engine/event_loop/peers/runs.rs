@@ -10,19 +10,19 @@ use felix_uring_protocol::auth::Grant;
 use felix_uring_protocol::catalog::StreamRoute;
 use felix_uring_protocol::ids::{CorrelationId, ShardKind};
 use felix_uring_protocol::limits::Limit;
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::outcome::{Appended, PeerCode};
 use felix_uring_protocol::machines::shares::Tenant;
-use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{
     EntryAnswer, EntryOutcome, Extension, HandleFault, Kind, RunAnswer, RunEntry, RunSender,
     SharedRun, Text,
 };
 
-use super::forwards::{may_publish, Denial, Presented};
+use super::Peers;
+use super::forwards::{Denial, Presented, may_publish};
 use super::requests::{find_stream, refusal_of_write};
 use super::senders::{KnownSender, VerdictTime};
 use super::stream::{PeerRefusal, PeerStream};
-use super::Peers;
 use crate::event_loop::context::{BatchWaiter, Context, Failure};
 use crate::event_loop::host::Host;
 use crate::event_loop::replication::Leader;

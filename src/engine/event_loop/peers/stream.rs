@@ -8,15 +8,15 @@ use felix_uring_protocol::machines::convert::greeting_of;
 use felix_uring_protocol::machines::handshake::{Incoming, ListenerAction, StreamPlace};
 use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::wire::internal::{
-    correlation_of, encode, refusal, CredentialTable, Extension, FatalReason, Frame, FrameReader,
-    Hello, Inbound, Kind, Message, MultiPublish, Refusal, Text,
+    CredentialTable, Extension, FatalReason, Frame, FrameReader, Hello, Inbound, Kind, Message,
+    MultiPublish, Refusal, Text, correlation_of, encode, refusal,
 };
 
 use super::batches::SharedFrame;
 use super::runs::PeerRun;
 use super::senders::KnownSenders;
 use super::{Connection, Load};
-use crate::event_loop::context::{peer_code, Context, Slots, Timer};
+use crate::event_loop::context::{Context, Slots, Timer, peer_code};
 use crate::event_loop::host::{Host, Network};
 use crate::event_loop::internal_fault::internal_fault;
 use crate::event_loop::replication::Leader;

@@ -6,9 +6,9 @@ use felix_uring_protocol::wire::internal::FetchForm;
 use storage_uring::ReadError;
 
 use super::{Input, Job, Task};
+use crate::event_loop::EventLoop;
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::links::NoAnswer;
-use crate::event_loop::EventLoop;
 
 const READ_BYTES: usize = 256 << 10;
 

@@ -5,18 +5,18 @@ use std::ops::Range;
 
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::machines::repair::placeholders;
-use felix_uring_protocol::machines::replication::types::log_word;
 use felix_uring_protocol::machines::replication::ReplicaLogKey;
+use felix_uring_protocol::machines::replication::types::log_word;
 use felix_uring_protocol::machines::stream::Label;
 use felix_uring_protocol::wire::internal::FetchAnswer;
 use storage_uring::offsets::Offsets;
 use storage_uring::{LogRef, ReadError};
 
 use super::{Job, Purpose};
+use crate::event_loop::EventLoop;
 use crate::event_loop::context::{Failure, ReadResult, Reader, Response, Ticket, Writer};
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::refusal;
-use crate::event_loop::EventLoop;
 use crate::shared::ShardFailure;
 
 /// The most placeholders that one request writes.
@@ -29,7 +29,9 @@ fn failure(key: &ReplicaLogKey, lost: &Offsets) -> ShardFailure {
     let log = log_word(key.log);
     ShardFailure {
         shard: format!("{:#}", key.shard),
-        error: format!("its {log} log is damaged, and no replica has a good copy of offsets {named:?}"),
+        error: format!(
+            "its {log} log is damaged, and no replica has a good copy of offsets {named:?}"
+        ),
         remedy: format!(
             "put a disk back or restore a backup, or see what giving them up costs: `felix-uring cluster accept-loss {} --dry-run`",
             Name::of(&key.shard)
@@ -127,13 +129,13 @@ impl<H: Host> EventLoop<H> {
     ) {
         let lost = match self.next_loss(&key, Some(log), offsets.start) {
             Ok(_) if neighbour == Err(ReadError::Overloaded) => {
-                return self.cx.reply(ticket, Err(Failure::NotReady))
+                return self.cx.reply(ticket, Err(Failure::NotReady));
             }
             Ok(it) if it.base == offsets.start && it.base < it.next.min(offsets.end) => it,
             other => {
                 return self
                     .cx
-                    .reply(ticket, other.map(|_| Response::Fetched(Box::default())))
+                    .reply(ticket, other.map(|_| Response::Fetched(Box::default())));
             }
         };
         let offsets = lost.base..lost.next.min(offsets.end).min(lost.base + MAX_PLACEHOLDERS);

@@ -19,20 +19,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId, ShardId};
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::repair::Pass;
+use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use felix_uring_protocol::machines::replication::leader::{ShardLeader, Stuck};
 use felix_uring_protocol::machines::replication::types::logs_of;
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
-use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{FetchForm, FetchRequest, ShardRef};
 use storage_uring::offsets::Offsets;
 use storage_uring::{Completion, LogRef, Loss};
 
-use super::context::{shard_of, ReadResult, Reader};
+use super::EventLoop;
+use super::context::{ReadResult, Reader, shard_of};
 use super::host::{Host, Storage};
 use super::links::{FetchResult, Fetcher, NoAnswer};
 use super::replication::{held_log, log_kind};
-use super::EventLoop;
 
 const MAX_RUNNING: usize = 8;
 /// After a job that has left something undone, its log rests for this long.

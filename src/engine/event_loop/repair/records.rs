@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use felix_uring_protocol::backup::Block;
 use felix_uring_protocol::ids::Generation;
-use felix_uring_protocol::machines::repair::{same_below, Pass, Step, Supply};
+use felix_uring_protocol::machines::repair::{Pass, Step, Supply, same_below};
 use felix_uring_protocol::machines::stream::Labels;
 use felix_uring_protocol::wire::internal::{FetchForm, ReplicaLog};
 use storage_uring::offsets::Offsets;
 use storage_uring::{LogRef, ReadError};
 
-use super::{Input, Job, Purpose, Task, REST};
+use super::{Input, Job, Purpose, REST, Task};
+use crate::event_loop::EventLoop;
 use crate::event_loop::context::Writer;
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::links::{FetchResult, NoAnswer};
 use crate::event_loop::replication::state_of;
-use crate::event_loop::EventLoop;
 
 /// About one extent.
 const READ_BYTES: usize = 64 << 10;

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::etcd::shard::Phase;
 use felix_uring_protocol::ids::Generation;
-use felix_uring_protocol::machines::repair::{judge_end, EndVerdict, Role};
-use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_protocol::machines::repair::{EndVerdict, Role, judge_end};
 use felix_uring_protocol::machines::replication::ReplicaLogKey;
+use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::wire::internal::FetchForm;
 use storage_uring::{LogRef, Loss};
 
 use super::{Input, Job, Task};
+use crate::event_loop::EventLoop;
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::links::{FetchResult, NoAnswer};
 use crate::event_loop::replication::{log_kind, state_of};
-use crate::event_loop::EventLoop;
 
 impl<H: Host> EventLoop<H> {
     /// Reopens the logs that have lost nothing but records, or whose loss an operator has accepted. Call it with each

@@ -11,13 +11,13 @@ use felix_uring_protocol::machines::replication::{History, HistoryEntry, LogStat
 use felix_uring_protocol::wire::internal::ReplicaLog;
 use storage_uring::{LogKind, LogRef};
 
-use super::context::{log_name, Context};
+use super::context::{Context, log_name};
 use super::host::{Host, Storage};
 
 pub(super) use follower::Follower;
 pub(super) use leader::{
-    batch_answers, is_slow_to_load, refusal, state_of, Leader, LeaderTally, Leading, LinkState,
-    Outgoing, FRAME_COST_BYTES,
+    FRAME_COST_BYTES, Leader, LeaderTally, Leading, LinkState, Outgoing, batch_answers,
+    is_slow_to_load, refusal, state_of,
 };
 
 /// The kind of storage log behind a replicated log.

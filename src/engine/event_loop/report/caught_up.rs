@@ -8,19 +8,19 @@ use std::sync::Arc;
 
 use felix_uring_protocol::catalog::{NameMap, NameSet, ShardRoute};
 use felix_uring_protocol::ids::{CorrelationId, NodeId};
+use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use felix_uring_protocol::machines::replication::standing::{
-    Comparison, Holding, PeerRole, Standing, ABSENCE_PATIENCE,
+    ABSENCE_PATIENCE, Comparison, Holding, PeerRole, Standing,
 };
 use felix_uring_protocol::machines::replication::types::{is_main, logs_of};
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
-use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{FetchForm, FetchRequest, ShardRef};
 
+use crate::event_loop::EventLoop;
 use crate::event_loop::context::Slots;
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::links::{FetchResult, Fetcher, NoAnswer};
 use crate::event_loop::replication::held_log;
-use crate::event_loop::EventLoop;
 use crate::shared::{Obstacle, PeerBacklog};
 
 const WINDOW: usize = 128;

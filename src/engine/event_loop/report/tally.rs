@@ -8,10 +8,10 @@ use serde_json::Value;
 use storage_uring::LogRef;
 
 use super::MAX_LISTED_SHARDS;
+use crate::event_loop::EventLoop;
 use crate::event_loop::groups::GroupTally;
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::LeaderTally;
-use crate::event_loop::EventLoop;
 use crate::shared::lag::{CoreLag, CoreSizes, FollowerLag};
 use crate::shared::{ShardFailure, ShardSnapshot};
 

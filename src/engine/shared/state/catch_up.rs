@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use felix_uring_protocol::ids::NodeId;
 
-use super::{lock, Readiness, SharedState};
+use super::{Readiness, SharedState, lock};
 
 /// The cores begin with their next report, and under load they need the one after it too.
 const FIRST_VERDICT: Duration = Duration::from_millis(2500);

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use super::{lock, Readiness, SharedState};
-use crate::shared::lag::FollowerLag;
+use super::{Readiness, SharedState, lock};
 use crate::shared::ProcessUsage;
+use crate::shared::lag::FollowerLag;
 
 impl SharedState {
     /// The body of `/replication/halted`: every halted replica.

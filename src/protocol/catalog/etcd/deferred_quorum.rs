@@ -5,7 +5,7 @@
 
 use super::key::{Key, Name};
 use super::later_fields::BECOMES_QUORUM;
-use super::shard::{min_in_sync, ShardState};
+use super::shard::{ShardState, min_in_sync};
 use super::store::Step;
 use super::values::Spec;
 use super::view::View;

@@ -8,7 +8,7 @@ use super::values::{PublicKey, Spec, TenantKeys};
 use super::view::View;
 use crate::catalog::issuer_options::IssuerOptions;
 use crate::catalog::policy::format_time;
-use crate::catalog::queue::{queue_of_spec, FileKeys};
+use crate::catalog::queue::{FileKeys, queue_of_spec};
 use crate::catalog::trust;
 use crate::catalog::{DraftAssignment, DraftNode, DraftSharded, Quotas};
 use crate::ids::ShardKind;

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::key::Name;
 use super::removal::Fence;
-use super::shard::{min_in_sync, Replica, ShardState};
+use super::shard::{Replica, ShardState, min_in_sync};
 use super::values::{ClusterState, Intent};
 use super::view::View;
 use crate::ids::{NodeId, ShardId};

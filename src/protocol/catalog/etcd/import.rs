@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use base64::prelude::{Engine, BASE64_URL_SAFE_NO_PAD};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 
 use super::key::{Key, Name};
 use super::shard::{Replica, ShardState};
 use super::store::Step;
 use super::values::{Node, PublicKey, Spec, TenantKeys, Unknown};
-use crate::catalog::parse::{parse_for, Purpose};
+use crate::catalog::parse::{Purpose, parse_for};
 use crate::catalog::queue::spec_with_queue;
 use crate::catalog::watch::read_text;
 use crate::catalog::{Catalog, NodeIdx, ShardedSpec, Tenant, TenantKey};

@@ -4,7 +4,7 @@ use std::fmt;
 
 use percent_encoding::{percent_decode_str, utf8_percent_encode};
 
-use crate::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId, ESCAPED};
+use crate::ids::{ESCAPED, Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
 
 /// A stream or a cache. Displayed as in keys: `stream/t1/default/orders`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

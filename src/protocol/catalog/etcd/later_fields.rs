@@ -115,7 +115,7 @@ decoders! {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::etcd::values::{decode, encode, Gone, Node, PlannerLimits, TenantKeys};
+    use crate::catalog::etcd::values::{Gone, Node, PlannerLimits, TenantKeys, decode, encode};
 
     /// The value with one more field, as a broker would read it.
     fn with<T: Serialize + DeserializeOwned>(value: &T, field: &str) -> Result<T, String> {

@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use super::key::Key;
 use super::shard::ShardState;
 use super::store::Entry;
-use super::values::{decode, Cluster, Gone, Holder, Live, Node, Spec, TenantKeys};
+use super::values::{Cluster, Gone, Holder, Live, Node, Spec, TenantKeys, decode};
 
 fn fits(key: &Key, text: &str) -> bool {
     fn is<T: DeserializeOwned>(text: &str) -> bool {

@@ -205,7 +205,7 @@ mod tests {
     use super::*;
     use crate::catalog::etcd::key::Key;
     use crate::catalog::etcd::store::Entry;
-    use crate::catalog::etcd::values::{encode, Id, Live, Node};
+    use crate::catalog::etcd::values::{Id, Live, Node, encode};
     use crate::catalog::rank_nodes;
     use crate::ids::Generation;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::health::names;
 use super::later_fields::GOAL_IS_BALANCING;
-use super::shard::{min_in_sync, ShardState};
+use super::shard::{ShardState, min_in_sync};
 use super::values::Intent;
 use super::view::View;
 use crate::ids::{NodeId, ShardId, ShardKind};

@@ -17,7 +17,7 @@ use super::dormant::{Kept, REMOVAL_GRACE};
 use super::key::{Key, Name};
 use super::shard::min_in_sync;
 use super::store::{Change, Step};
-use super::values::{Gone, Spec, Unknown, FENCES_REMOVALS};
+use super::values::{FENCES_REMOVALS, Gone, Spec, Unknown};
 use super::view::View;
 use crate::catalog::declared::MAX_SHARDS;
 use crate::catalog::{Catalog, Consistency};

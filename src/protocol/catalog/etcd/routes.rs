@@ -8,7 +8,7 @@ use super::key::Name;
 use super::values::{ClusterState, PublicKey, Spec};
 use super::view::View;
 use crate::catalog::jwks::decode_x;
-use crate::catalog::queue::{queue_of_spec, Queues};
+use crate::catalog::queue::{Queues, queue_of_spec};
 use crate::catalog::{
     Assignment, Catalog, Consistency, HostPort, NameMap, NodeIdx, NodeInfo, ShardedSpec,
     StreamRetention, Tenant, TenantKey, TenantPolicy,

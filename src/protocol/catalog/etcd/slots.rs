@@ -11,12 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::key::{Key, Name};
-use super::later_fields::{self, CORES, CORE_SLOT, MOVED_CORE_SLOTS};
+use super::later_fields::{self, CORE_SLOT, CORES, MOVED_CORE_SLOTS};
 use super::shard::ShardState;
 use super::store::Step;
 use super::values::{Gone, Node, Spec};
 use super::view::View;
-use crate::catalog::cores::{default_core, CoreLoads};
+use crate::catalog::cores::{CoreLoads, default_core};
 use crate::catalog::placement::hash_of;
 use crate::catalog::{NodeIdx, ShardedSpec};
 use crate::ids::{NodeId, ShardId};

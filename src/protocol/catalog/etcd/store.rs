@@ -209,7 +209,9 @@ pub enum StoreError {
     LeaseExpired,
     #[error("etcd has compacted the revision that was being read")]
     Compacted,
-    #[error("etcd refuses the request as invalid: {0}; its --max-txn-ops and --max-request-bytes must be at least the defaults")]
+    #[error(
+        "etcd refuses the request as invalid: {0}; its --max-txn-ops and --max-request-bytes must be at least the defaults"
+    )]
     Invalid(String),
 }
 

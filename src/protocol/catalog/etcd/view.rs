@@ -12,7 +12,7 @@ use super::nesting::is_nested;
 use super::shard::{Replica, ShardState};
 use super::store::{Entry, Revision};
 use super::values::{
-    decode, Cluster, ClusterState, Gone, Holder, Intent, Live, Node, Spec, TenantKeys,
+    Cluster, ClusterState, Gone, Holder, Intent, Live, Node, Spec, TenantKeys, decode,
 };
 use crate::catalog::HostPort;
 use crate::ids::{NodeId, ShardId, TenantId};
@@ -266,7 +266,7 @@ impl View {
     pub fn shards_of(
         &self,
         name: &Name,
-    ) -> impl Iterator<Item = (&ShardId, &Versioned<ShardState>)> {
+    ) -> impl Iterator<Item = (&ShardId, &Versioned<ShardState>)> + use<'_> {
         self.shards.range(name.shard(0)..=name.shard(u32::MAX))
     }
 

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::catalog::queue::queue_of;
 use crate::catalog::Catalog;
+use crate::catalog::queue::queue_of;
 use crate::time::MonoTime;
 
 /// The groups for which records are kept, by the title of their stream. Streams without any are left out.

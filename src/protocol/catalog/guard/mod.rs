@@ -36,8 +36,8 @@ use super::{Assignment, Catalog, CatalogError, Consistency, NodeInfo};
 use crate::ids::{Generation, ShardId};
 use crate::time::MonoTime;
 
-pub use cluster::fingerprint;
 use cluster::ClusterIdentity;
+pub use cluster::fingerprint;
 pub use filling::Progress;
 use kept::{KeptGroups, Removals};
 use replaced::{Announcement, Standing};

@@ -23,11 +23,7 @@ impl Limits {
         let longer = |old: Option<u64>, new: Option<u64>, default: Option<u64>| {
             let keeps =
                 |limit: Option<u64>| limit.or(default).filter(|n| *n > 0).unwrap_or(u64::MAX);
-            if keeps(new) < keeps(old) {
-                old
-            } else {
-                new
-            }
+            if keeps(new) < keeps(old) { old } else { new }
         };
         Self {
             bytes: longer(self.bytes, wanted.bytes, defaults.bytes),

@@ -22,9 +22,9 @@ use crate::limits::{MAX_GROUP_NAME_BYTES, MAX_RETENTION_BYTES};
 use stored::Stored;
 
 pub(super) use stored::is_used;
-pub use stored::{queue_of_spec, set_queue, spec_with_queue, WORK_QUEUES};
+pub use stored::{WORK_QUEUES, queue_of_spec, set_queue, spec_with_queue};
 pub(super) use text::read_queue;
-pub use text::{group_warning, parse_delay, parse_timeout, FileKeys};
+pub use text::{FileKeys, group_warning, parse_delay, parse_timeout};
 
 /// The most groups that one stream declares in `keep_for`. Removed groups stay in force beside them for a grace period.
 pub const MAX_KEPT_GROUPS: usize = 32;

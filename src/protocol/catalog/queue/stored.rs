@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{queue_of, GroupOrder, QueueFault, QueueSettings};
+use super::{GroupOrder, QueueFault, QueueSettings, queue_of};
 use crate::catalog::etcd::import::spec_of;
 use crate::catalog::etcd::later_fields::{QUEUE, QUEUE_RETENTION};
 use crate::catalog::etcd::values::{Spec, SpecFields};

@@ -1,23 +1,22 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use super::*;
 use crate::catalog::etcd::dormant::Kept;
 use crate::catalog::etcd::import::{self, Declarations};
 use crate::catalog::etcd::key::Key;
 use crate::catalog::etcd::store::{Change, Entry};
-use crate::catalog::etcd::values::{decode, encode, Cluster, ClusterState, Gone, Id, Spec};
+use crate::catalog::etcd::values::{Cluster, ClusterState, Gone, Id, Spec, decode, encode};
 use crate::catalog::etcd::{export, view::View};
 use crate::catalog::guard::{Grace, Guard, Identity, Limits, Stored as StoredLogs};
-use crate::catalog::{describe_changes, parse_catalog, CorePins, RouteBuilder};
+use crate::catalog::{CorePins, RouteBuilder, describe_changes, parse_catalog};
 use crate::ids::NodeId;
 use crate::limits::MAX_RETENTION_AGE_S;
 use crate::time::MonoTime;
 
-const ALL: &str =
-    "retention_age = '1h'\nkeep_for = ['billing', 'audit']\nmax_backlog_bytes = '1MiB'\n\
+const ALL: &str = "retention_age = '1h'\nkeep_for = ['billing', 'audit']\nmax_backlog_bytes = '1MiB'\n\
     group_order = 'shard'\ngroup_retry_delays = ['0s', '1.5s', '12h']\ngroup_max_attempts = 7\n\
     group-visibility-timeout = '2m'";
 const GRACE: Duration = Duration::from_secs(300);

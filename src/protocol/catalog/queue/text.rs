@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::{GroupOrder, QueueSettings, MAX_ATTEMPTS, MAX_WAIT, MIN_VISIBILITY_TIMEOUT};
+use super::{GroupOrder, MAX_ATTEMPTS, MAX_WAIT, MIN_VISIBILITY_TIMEOUT, QueueSettings};
 use crate::catalog::declared::choice;
 use crate::catalog::etcd::export::format_age;
 use crate::catalog::{Faults, Located, Section};

@@ -1,7 +1,7 @@
 //! The retention limits that one broker has in force.
 
 use crate::catalog::StreamRetention;
-use crate::wire::routing::{fnv1a, FNV_OFFSET};
+use crate::wire::routing::{FNV_OFFSET, fnv1a};
 
 /// A stream's retention limits. `None` selects the broker's default, and 0 means no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

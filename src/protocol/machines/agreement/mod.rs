@@ -15,7 +15,7 @@ use crate::ids::NodeId;
 use crate::machines::MonoTime;
 
 pub use clock::Time;
-pub use limits::{stream_key, LimitTable, Limits, OBEYS_TRIMS};
+pub use limits::{LimitTable, Limits, OBEYS_TRIMS, stream_key};
 pub use report::Report;
 pub use survey::{Concern, Survey};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 
-use super::limits::{word_of, LimitTable, Limits};
+use super::limits::{LimitTable, Limits, word_of};
 
 const CLOCK_BYTES: usize = 17;
 const ROW_BYTES: usize = 24;

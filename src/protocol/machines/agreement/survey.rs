@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::clock::Clock;
-use super::{Agreement, LimitTable, Limits, Policy, Report, Time, OBEYS_TRIMS};
+use super::{Agreement, LimitTable, Limits, OBEYS_TRIMS, Policy, Report, Time};
 use crate::ids::NodeId;
 use crate::machines::MonoTime;
 

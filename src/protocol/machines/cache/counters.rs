@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::compact::{Copy, LogUse};
 use super::key_map::KeyMap;
-use super::record::{CounterRecord, RecordFault, HEAD_BYTES};
+use super::record::{CounterRecord, HEAD_BYTES, RecordFault};
 
 /// The sum would not fit 64 bits; nothing is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::machines::group::entry::{dead_key, of_dead_key, DeadEntry};
+use crate::machines::group::entry::{DeadEntry, dead_key, of_dead_key};
 
 #[derive(Debug, Default)]
 pub(super) struct Letters {

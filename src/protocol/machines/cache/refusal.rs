@@ -1,7 +1,7 @@
 //! Why a cache operation failed, and the error that a client or peer gets for it.
 
 use crate::limits::Limit;
-use crate::machines::client_code::{invalid, of_append_failure, of_route_refusal, AppendFailure};
+use crate::machines::client_code::{AppendFailure, invalid, of_append_failure, of_route_refusal};
 use crate::machines::outcome::PeerCode;
 use crate::machines::ownership::{RouteRefusal, Serving};
 use crate::wire::client::{ErrorCode, Refusal, RetryClass};

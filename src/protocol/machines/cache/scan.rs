@@ -9,8 +9,8 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::sync::Arc;
 
-use super::watch::{Held, WatchOpened};
 use super::CacheFailure;
+use super::watch::{Held, WatchOpened};
 use crate::limits::MAX_SNAPSHOT_KEYS;
 
 /// The most entries that one call of `Scan::sort` puts in order.

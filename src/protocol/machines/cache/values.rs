@@ -15,7 +15,7 @@ use bytes::Bytes;
 use super::compact::{Copy, LogUse};
 use super::key_map::{Key, KeyMap};
 use super::letters::Letters;
-use super::record::{copied_version, copy_of, RecordFault, ValueRecord, HEAD_BYTES};
+use super::record::{HEAD_BYTES, RecordFault, ValueRecord, copied_version, copy_of};
 use super::scan::{Prefixes, Scan, Scanned};
 use super::watch::{Held, WatchFilter};
 use super::write::{Applied, Change, Lookup, StagedWrite};

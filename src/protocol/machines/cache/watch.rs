@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::record::{copied_version, ValueRecord};
+use super::record::{ValueRecord, copied_version};
 use super::values::NO_OP_KEY;
-use crate::wire::client::messages::CacheEvent;
 use crate::wire::client::Blob;
+use crate::wire::client::messages::CacheEvent;
 
 /// Where a watch starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

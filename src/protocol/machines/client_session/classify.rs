@@ -208,7 +208,9 @@ pub fn classify_oversize_beyond(oversize: &Oversize, limit_bytes: u32) -> Incomi
 }
 
 pub(super) fn frame_too_large(limit_bytes: u32) -> String {
-    format!("frame too large: the limit is {limit_bytes} bytes (max-client-frame-bytes); send smaller batches or values")
+    format!(
+        "frame too large: the limit is {limit_bytes} bytes (max-client-frame-bytes); send smaller batches or values"
+    )
 }
 
 /// Classifies a frame that was discarded for exceeding the size limit.

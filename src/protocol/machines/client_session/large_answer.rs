@@ -8,7 +8,7 @@ use base64::Engine;
 use bytes::{Buf, Bytes};
 
 use crate::limits::MAX_CLIENT_FRAME_BYTES;
-use crate::wire::client::{blob, Answer, Blob, EncodeError, HEADER_BYTES};
+use crate::wire::client::{Answer, Blob, EncodeError, HEADER_BYTES, blob};
 
 /// The bytes encoded in one step. A multiple of three, so that base64 pads only the last step of a value.
 const STEP_BYTES: usize = 96 << 10;

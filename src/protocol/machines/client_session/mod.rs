@@ -18,17 +18,17 @@ mod widths;
 
 pub use cache_routes::CacheRoutes;
 pub use classify::{
-    classify, classify_error, classify_inbound, classify_oversize, classify_oversize_beyond,
-    classify_publish, Incoming, PublishReply, Requested,
+    Incoming, PublishReply, Requested, classify, classify_error, classify_inbound,
+    classify_oversize, classify_oversize_beyond, classify_publish,
 };
 pub use connection::{ConnectionClose, ConnectionSession};
 pub use isolation::{Isolation, IsolationDetector};
 pub use large_answer::LargeAnswer;
-pub use reclaim::{resume_allowance, ClientHabits, ReclaimPause, Shortage, ROOM_PATIENCE};
+pub use reclaim::{ClientHabits, ROOM_PATIENCE, ReclaimPause, Shortage, resume_allowance};
 pub use stream::{
-    session_with_frame_limit, OwedId, RefusedFrame, Reply, StreamAction, StreamDirection,
-    StreamLimits, StreamSession, Verdict, Written,
+    OwedId, RefusedFrame, Reply, StreamAction, StreamDirection, StreamLimits, StreamSession,
+    Verdict, Written, session_with_frame_limit,
 };
-pub use subscribe_frames::{cursor_error, event_stream_end, subscribed, watch_end, EventStreamEnd};
+pub use subscribe_frames::{EventStreamEnd, cursor_error, event_stream_end, subscribed, watch_end};
 pub use watch_resumes::WatchResumes;
-pub use widths::{DeclaredWidths, TooManyWidths, Width, MAX_DECLARED_WIDTHS};
+pub use widths::{DeclaredWidths, MAX_DECLARED_WIDTHS, TooManyWidths, Width};

@@ -5,8 +5,8 @@ use storage_uring::offsets::Offsets;
 use super::machine::{DeliveryState, Group};
 use super::settle::EntryWrite;
 use super::{GroupInfo, GroupRefusal, GroupReply, SeekTo};
-use crate::machines::cache::CacheFailure;
 use crate::machines::MonoTime;
+use crate::machines::cache::CacheFailure;
 
 /// The most dead-letter deletes in flight while a group is being deleted.
 const DELETE_QUANTUM: usize = 64;

@@ -22,8 +22,8 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::progress::{Progress, CELL_BYTES};
 use super::Restored;
+use super::progress::{CELL_BYTES, Progress};
 use crate::ids::Generation;
 
 /// Digits of an offset in a key: as many as the largest needs, so that keys sort as offsets do.
@@ -177,8 +177,8 @@ pub fn restore<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machines::group::{Group, GroupAction, GroupLimits, GroupOp, GroupReply};
     use crate::machines::MonoTime;
+    use crate::machines::group::{Group, GroupAction, GroupLimits, GroupOp, GroupReply};
 
     /// The byte layout is a stored format that every later version and every follower must read.
     #[test]

@@ -8,9 +8,9 @@ use super::machine::{AfterGap, Delivery, DeliveryState, Group};
 use super::ready::Candidate;
 use super::{Delivered, GroupAction, GroupOp, GroupRefusal, GroupReply, Member, Poll, Probe};
 use crate::limits::USUAL_ANSWER_BYTES;
+use crate::machines::MonoTime;
 use crate::machines::cache::CacheFailure;
 use crate::machines::stream::Label;
-use crate::machines::MonoTime;
 
 /// The size limit of each log read that a poll makes. See also [`Group::records_wanted`].
 const READ_BYTES: usize = 1 << 20;

@@ -22,7 +22,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use storage_uring::offsets::Offsets;
 
 use super::claims::Claims;
-use super::entry::{of_position_value, position_value, KnownEnds, POSITION_BYTES};
+use super::entry::{KnownEnds, POSITION_BYTES, of_position_value, position_value};
 use super::machine::Group;
 use crate::ids::Generation;
 use crate::machines::MonoTime;

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use super::GroupLimits;
 use super::machine::{Delivery, DeliveryState, Group};
 use super::progress::stored_lost;
-use super::GroupLimits;
 use crate::catalog::queue::{GroupOrder, QueueSettings};
 use crate::machines::MonoTime;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::queue::QueueGroup;
-use super::tests::{limits_without_delays, Rig};
+use super::tests::{Rig, limits_without_delays};
 use super::*;
 use crate::catalog::queue::GroupOrder;
 

@@ -7,8 +7,8 @@ use super::claims::Claims;
 use super::machine::{DeliveryState, Group};
 use super::progress::Progress;
 use super::{DeadEntry, GroupAction, GroupRefusal, GroupReply};
-use crate::machines::cache::CacheFailure;
 use crate::machines::MonoTime;
+use crate::machines::cache::CacheFailure;
 
 /// A write to the dead-letter log that is in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

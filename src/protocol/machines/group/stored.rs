@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use storage_uring::offsets::Offsets;
 
-use super::entry::{of_position_value, KnownEnds};
-use super::progress::{stored_lost, Progress};
+use super::entry::{KnownEnds, of_position_value};
+use super::progress::{Progress, stored_lost};
 use crate::machines::cache::CacheIndex;
 
 /// The indexes of a shard's cursor log and dead-letter log. A log that holds nothing has none.
@@ -45,7 +45,7 @@ impl<'a> GroupLogs<'a> {
     }
 
     /// The names of those groups that sort after `after`, ascending.
-    pub fn names_after(&self, after: &'a str) -> impl Iterator<Item = &'a str> {
+    pub fn names_after(&self, after: &'a str) -> impl Iterator<Item = &'a str> + use<'a> {
         let cursors = self.cursors.into_iter();
         cursors.flat_map(move |cursors| cursors.groups_after(after))
     }

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::entry::{restore, KnownEnds};
+use super::entry::{KnownEnds, restore};
 use super::progress::Progress;
 use super::queue::QueueGroup;
 use super::*;

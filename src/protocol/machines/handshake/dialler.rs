@@ -9,10 +9,10 @@
 use std::time::Duration;
 
 use crate::ids::{CorrelationId, NodeId};
+use crate::machines::MonoTime;
 use crate::machines::backoff::Severity;
 use crate::machines::correlation::{AnswerShape, Family};
 use crate::machines::outcome::PeerCode;
-use crate::machines::MonoTime;
 
 /// The correlation id of our Hello. No other request is given this id.
 pub const HELLO_CORRELATION: CorrelationId = CorrelationId(0);

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::ids::{CorrelationId, NodeId};
-use crate::machines::outcome::PeerCode;
 use crate::machines::MonoTime;
+use crate::machines::outcome::PeerCode;
 
 /// The peer's identity, as established by the TLS handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,7 +10,7 @@
 mod dialler;
 mod listener;
 
-pub use dialler::{CloseCause, DiallerHandshake, DiallerStep, HandshakeFailure, HELLO_CORRELATION};
+pub use dialler::{CloseCause, DiallerHandshake, DiallerStep, HELLO_CORRELATION, HandshakeFailure};
 pub use listener::{
     CloseReason, Incoming, ListenerAction, ListenerHandshake, PeerIdentity, StreamPlace,
 };

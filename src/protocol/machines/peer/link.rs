@@ -23,13 +23,13 @@ use super::{
     Request, StreamSlot, Streams,
 };
 use crate::ids::{CorrelationId, NodeId};
+use crate::machines::MonoTime;
 use crate::machines::backoff::Backoff;
 use crate::machines::correlation::{Family, Slots};
 use crate::machines::handshake::{
-    CloseCause, DiallerHandshake, DiallerStep, HandshakeFailure, HELLO_CORRELATION,
+    CloseCause, DiallerHandshake, DiallerStep, HELLO_CORRELATION, HandshakeFailure,
 };
 use crate::machines::outcome::{ForwardKind, NotSentCause, UnknownCause};
-use crate::machines::MonoTime;
 
 #[derive(Debug)]
 pub(super) enum State {

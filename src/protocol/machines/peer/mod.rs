@@ -23,7 +23,7 @@ use crate::ids::CorrelationId;
 
 pub use heartbeat::{Heartbeat, PINGS_TO_SILENCE};
 pub use link::PeerLink;
-pub use streams::{StreamSlot, Streams, ALL_STREAMS, MAX_STREAMS, REPLICATION_SLOT};
+pub use streams::{ALL_STREAMS, MAX_STREAMS, REPLICATION_SLOT, StreamSlot, Streams};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LinkLimits {

@@ -15,9 +15,9 @@ use super::link::{InFlight, PeerLink, State};
 use super::streams::ALL_STREAMS;
 use super::{LinkAction, Request, StreamSlot};
 use crate::ids::CorrelationId;
+use crate::machines::MonoTime;
 use crate::machines::correlation::Family;
 use crate::machines::outcome::ForwardKind;
-use crate::machines::MonoTime;
 
 /// Ends the wait for a peer that keeps its connection and reads nothing. The largest record and a default replication
 /// window cross 0.6 Mbit/s in this time.

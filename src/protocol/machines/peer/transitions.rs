@@ -6,13 +6,13 @@ use super::link::{InFlight, PeerLink, State};
 use super::transfer::Transfer;
 use super::{Answer, ConnectionEpoch, LinkAction, LinkClose, LinkReport, Placed, Request};
 use crate::ids::CorrelationId;
+use crate::machines::MonoTime;
 use crate::machines::backoff::Severity;
 use crate::machines::correlation::{Completion, Family};
 use crate::machines::handshake::{CloseCause, DiallerStep, HandshakeFailure};
 use crate::machines::outcome::{
     ForwardKind, NotSentCause, PeerCode, PeerError, SendResult, UnknownCause,
 };
-use crate::machines::MonoTime;
 
 impl<T: Copy, R> PeerLink<T, R> {
     pub(super) fn has_room(&self, bytes: u32) -> bool {

@@ -2,8 +2,8 @@
 //! usage *report* once per *round*, which lasts a second.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU64;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use super::share::share;

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use storage_uring::fair_queue::{FairQueue, Rate, LATENCY_GOAL, LONGEST_WAIT};
+use storage_uring::fair_queue::{FairQueue, LATENCY_GOAL, LONGEST_WAIT, Rate};
 
 use super::Demand;
 use crate::machines::MonoTime;

@@ -13,6 +13,6 @@ mod placeholder;
 #[cfg(test)]
 mod tests;
 
-pub use end::{judge_end, EndVerdict, Role};
-pub use pass::{same_below, Pass, Step, Supply};
+pub use end::{EndVerdict, Role, judge_end};
+pub use pass::{Pass, Step, Supply, same_below};
 pub use placeholder::placeholders;

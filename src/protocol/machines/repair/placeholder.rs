@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::machines::cache::record::{CounterRecord, ValueRecord};
-use crate::machines::stream::{empty_copy, Labels, COPY_MARK};
+use crate::machines::stream::{COPY_MARK, Labels, empty_copy};
 use crate::wire::internal::ReplicaLog;
 
 /// A key that no application is expected to use.

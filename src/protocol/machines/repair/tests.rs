@@ -62,7 +62,7 @@ fn run(
                     damaged,
                     lost: pass.into_lost(),
                     ..outcome
-                }
+                };
             }
         }
     }

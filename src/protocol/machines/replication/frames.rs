@@ -10,8 +10,8 @@ use crate::machines::convert::PeerReply;
 use crate::machines::correlation::Family;
 use crate::machines::outcome::SendResult;
 use crate::wire::internal::{
-    encode, records_parts, refusal, replicate_ok_frame, Bootstrap, EncodeError, Extension, Kind,
-    LogBatch, MarkedRecords, Message, Rebuild, Records, ReplicaLog, ShardRef, Text,
+    Bootstrap, EncodeError, Extension, Kind, LogBatch, MarkedRecords, Message, Rebuild, Records,
+    ReplicaLog, ShardRef, Text, encode, records_parts, refusal, replicate_ok_frame,
 };
 
 /// A leader's request, with the correlation id, shard and log that its frame carries.

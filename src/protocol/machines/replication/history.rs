@@ -169,11 +169,7 @@ pub fn trusted_commit(
     newest: Option<Generation>,
     accepted_loss: Option<Generation>,
 ) -> u64 {
-    if newest < accepted_loss {
-        0
-    } else {
-        commit
-    }
+    if newest < accepted_loss { 0 } else { commit }
 }
 
 /// Where `generation` ends among `generations` and their first offsets, the last of which is known to reach `reached`.

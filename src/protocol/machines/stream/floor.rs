@@ -8,9 +8,9 @@ use bytes::{Buf, Bytes};
 use storage_uring::ReadBatch;
 
 use super::commit::CommitRecord;
-use super::copy::{CopyRecord, COPY_MARK};
+use super::copy::{COPY_MARK, CopyRecord};
 use super::hint::RECORD_OVERHEAD_BYTES;
-use super::label::{hint_of, Label};
+use super::label::{Label, hint_of};
 use super::limits::IndexLimits;
 use super::scan::{Found, Scan};
 use crate::wire::internal::{Mark, RecordRole};

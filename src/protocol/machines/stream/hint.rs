@@ -4,7 +4,7 @@
 //! plain records. A hint describes records below its own, so it stays true for as long as its record exists. Hints are
 //! not replicated.
 
-use super::label::{with_hint, Label};
+use super::label::{Label, with_hint};
 use crate::wire::internal::RecordRole;
 
 /// The storage overhead of a record, beyond its payload.

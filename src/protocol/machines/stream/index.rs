@@ -17,7 +17,7 @@ use super::checkpoint::{Backlog, Copies};
 use super::commit::CommitRecord;
 use super::copy::CopyRecord;
 use super::floor::HeadTrim;
-use super::keys::{copy_size, Keys, Place};
+use super::keys::{Keys, Place, copy_size};
 use super::label::{Label, Labels};
 use super::limits::IndexLimits;
 use super::plan::{Plan, Sequenced};

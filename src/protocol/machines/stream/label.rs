@@ -271,7 +271,7 @@ mod tests {
     use super::*;
     use crate::ids::{CorrelationId, Generation};
     use crate::wire::internal::{
-        BatchHead, BatchInFrame, LogBatch, MultiRecordsWriter, Payloads, ReplicaLog, HEADER_BYTES,
+        BatchHead, BatchInFrame, HEADER_BYTES, LogBatch, MultiRecordsWriter, Payloads, ReplicaLog,
     };
 
     /// Labels without a mark and with two kinds, of a leader and of a follower, and with and without a skip hint.

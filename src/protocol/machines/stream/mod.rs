@@ -29,15 +29,15 @@ mod time_search;
 mod tests;
 
 pub use carry::{Carry, CarryStep, CarryView, Obstacle};
-pub use commit::{CommitRecord, COMMIT_VERSION};
+pub use commit::{COMMIT_VERSION, CommitRecord};
+pub use copy::{COPY_MARK, empty_copy, is_valid_commit};
 pub(crate) use copy::{copy_of_trimmed_state, shifted_copy};
-pub use copy::{empty_copy, is_valid_commit, COPY_MARK};
-pub use floor::{Floor, HeadTrim, TrimSearch, MAX_TRIM_NOTE_BYTES};
+pub use floor::{Floor, HeadTrim, MAX_TRIM_NOTE_BYTES, TrimSearch};
 pub use hint::PlainTail;
 pub use index::{StateAt, StreamIndex};
 pub use label::{
-    encode_record, into_events, marks_bytes, marks_in, marks_of, plain_label, Label, Labels,
-    PLAIN_LABEL_BYTES,
+    Label, Labels, PLAIN_LABEL_BYTES, encode_record, into_events, marks_bytes, marks_in, marks_of,
+    plain_label,
 };
 pub use limits::IndexLimits;
 pub use plan::{Produced, Sequenced};

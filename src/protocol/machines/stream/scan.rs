@@ -12,7 +12,7 @@ use super::commit::CommitRecord;
 use super::copy::CopyRecord;
 use super::hint::RECORD_OVERHEAD_BYTES;
 use super::keys::copy_size;
-use super::label::{hint_of, Label};
+use super::label::{Label, hint_of};
 use super::limits::IndexLimits;
 use crate::wire::internal::RecordRole;
 
@@ -195,7 +195,7 @@ impl ScanRange {
                 return self.found.push(Found::Commit(offset, keys.collect()));
             }
             (RecordRole::Continues, Some(Found::Batch(_, run))) if run.end() == offset => {
-                return run.push(record)
+                return run.push(record);
             }
             (RecordRole::Continues, _) => None,
             (

@@ -3,8 +3,8 @@
 use base64::Engine;
 use bytes::Bytes;
 
-use super::messages::{with_header, CacheGet, CacheValue, Malformed};
-use super::{blob, EncodeError, Request, HEADER_BYTES};
+use super::messages::{CacheGet, CacheValue, Malformed, with_header};
+use super::{EncodeError, HEADER_BYTES, Request, blob};
 
 /// Enough for the header, the field names and both numbers.
 const FIXED_BYTES: usize = 192;

@@ -11,7 +11,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::body::{BodyError, Fields};
 use super::flags::EventShape;
-use super::frame::{body_length, EncodeError, FrameHeader, HEADER_BYTES};
+use super::frame::{EncodeError, FrameHeader, HEADER_BYTES, body_length};
 
 const ONE_TIME_EACH: &str = "a batch with times has one for each payload";
 

@@ -82,11 +82,7 @@ impl Flags {
     }
 
     const fn when(self, condition: bool) -> Flags {
-        if condition {
-            self
-        } else {
-            Flags::JSON
-        }
+        if condition { self } else { Flags::JSON }
     }
 
     /// The one layout this word selects, or why there is none.

@@ -5,10 +5,10 @@
 //! path of the broker.
 
 use bytes::Bytes;
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use super::flags::{Flags, FlagsError, Layout};
-use super::frame::{EncodeError, Frame, FrameHeader, HeaderError, HEADER_BYTES};
+use super::frame::{EncodeError, Frame, FrameHeader, HEADER_BYTES, HeaderError};
 use super::messages::{Answer, Malformed, Request};
 use super::reader::MAX_DISCARDED_FRAME_BYTES;
 use super::{EventBatch, PublishAck, PublishBatch};

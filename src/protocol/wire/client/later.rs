@@ -7,10 +7,10 @@ use serde_json::json;
 
 use super::blob::Blob;
 use super::messages::{
-    message, read_object, short, CursorErrorReason, Envelope, Extension, GroupNack, GroupPoll,
-    Malformed, Message, Request, RoutingMode, StreamShardsView, Subscribe,
+    CursorErrorReason, Envelope, Extension, GroupNack, GroupPoll, Malformed, Message, Request,
+    RoutingMode, StreamShardsView, Subscribe, message, read_object, short,
 };
-use super::{cache_get, Flags, Frame, FrameError, ToBroker};
+use super::{Flags, Frame, FrameError, ToBroker, cache_get};
 
 message! {
     /// Raises a shard's floor, if `expected_offset` is its tail.

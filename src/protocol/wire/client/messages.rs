@@ -14,7 +14,7 @@ use serde::de::{Error, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::flags::Flags;
-use super::frame::{body_length, EncodeError, FrameHeader, HEADER_BYTES};
+use super::frame::{EncodeError, FrameHeader, HEADER_BYTES, body_length};
 
 pub use super::answers::*;
 pub use super::inspect::*;

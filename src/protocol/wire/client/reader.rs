@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::flags::{Flags, Layout};
-use super::frame::{Frame, FrameHeader, HeaderError, HEADER_BYTES};
+use super::frame::{Frame, FrameHeader, HEADER_BYTES, HeaderError};
 use crate::limits::{MAX_CLIENT_FRAME_BYTES, MAX_UNAUTHENTICATED_FRAME_BYTES};
 use crate::wire::pieces::join;
 

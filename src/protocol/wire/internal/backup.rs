@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::codes::{wire_codes, ReplicaLog};
+use super::codes::{ReplicaLog, wire_codes};
 use super::encode::put_shard_ref;
 use super::error::BodyError;
 use super::message::ShardRef;

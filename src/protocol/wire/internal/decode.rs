@@ -4,7 +4,7 @@ use bytes::{Buf, Bytes};
 
 use super::codes::ErrorCode;
 use super::error::{BodyError, DecodeError, FatalReason};
-use super::header::{correlation_of, Header, HEADER_BYTES};
+use super::header::{HEADER_BYTES, Header, correlation_of};
 use super::kind::Kind;
 use super::message::Message;
 use super::payloads::Payloads;

@@ -5,13 +5,13 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::AckMode;
 use super::error::EncodeError;
-use super::header::{Header, CORRELATION_BYTES, HEADER_BYTES};
+use super::header::{CORRELATION_BYTES, HEADER_BYTES, Header};
 use super::kind::Kind;
 use super::message::{CacheOp, Message, Records, ShardRef};
 use super::payloads::Payloads;
 use super::text::{Credential, Text};
-use super::AckMode;
 use crate::ids::{CorrelationId, Offset};
 use crate::limits::MAX_INTERNAL_BODY_BYTES;
 

@@ -17,7 +17,7 @@ use super::kind::ExtensionKind;
 use super::marks::Marks;
 use super::message::{Bootstrap, CacheOp, Records, ShardRef};
 use super::multi_publish::{MultiPublish, MultiPublishWriter};
-use super::multi_records::{decode_list, BatchAnswer, LogBatch};
+use super::multi_records::{BatchAnswer, LogBatch, decode_list};
 use super::run::{Run, RunAnswer};
 use super::shared_run::SharedRun;
 use super::source::FieldSource;
@@ -107,7 +107,7 @@ impl ExtensionSource for Fields {
                 (false, _) => {
                     return Err(BodyError::BadValue {
                         field: "commit_offset",
-                    })
+                    });
                 }
             };
         }

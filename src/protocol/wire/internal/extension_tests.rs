@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::super::{hex, json, Frame, Inbound, Mark, Payloads, RecordRole};
+use super::super::{Frame, Inbound, Mark, Payloads, RecordRole, hex, json};
 use super::*;
 
 fn vectors(file: &str) -> Vec<Value> {
@@ -182,7 +182,11 @@ fn several_batches_and_their_answer_have_the_documented_bytes() {
     let number = |it: u64| format!("{it:016x}");
     let offsets = [7, 8, 9].map(number).concat();
     let log = format!("{:02x}", ReplicaLog::Stream.code());
-    let first = format!("01 0000000174 000000016e 0000000173 {log} 00000002 {offsets} 01{} 00000001 0000000178 800170 01{}", number(5), number(6));
+    let first = format!(
+        "01 0000000174 000000016e 0000000173 {log} 00000002 {offsets} 01{} 00000001 0000000178 800170 01{}",
+        number(5),
+        number(6)
+    );
     let second = format!("00 {log} 00000003 {offsets} 00 00000000 00");
     let answers = format!("00{} 010001{}", number(9), number(4));
     for (kind, items, field, value) in [

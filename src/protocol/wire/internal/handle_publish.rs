@@ -12,7 +12,7 @@ use super::handles::{CredentialHandles, CredentialTable, HandleFault};
 use super::header::HEADER_BYTES;
 use super::kind::ExtensionKind;
 use super::multi_publish::{
-    put_names, put_publish, take_frame, MultiPublish, ShardPublish, FULL_BYTES, MAX_PUBLISHES,
+    FULL_BYTES, MAX_PUBLISHES, MultiPublish, ShardPublish, put_names, put_publish, take_frame,
 };
 use super::payloads::Payloads;
 use super::source::FieldSource;
@@ -195,7 +195,7 @@ impl HandlePublishWriter {
 #[cfg(test)]
 mod tests {
     use super::super::handles::MAX_HANDLES;
-    use super::super::{hex, json, Extension};
+    use super::super::{Extension, hex, json};
     use super::*;
 
     fn token(number: usize, bytes: usize) -> Credential {

@@ -1,6 +1,6 @@
 //! The frame kinds, who sends them and what may answer them.
 
-use super::codes::{wire_codes, ReplicaLog};
+use super::codes::{ReplicaLog, wire_codes};
 
 wire_codes! {
     /// A frame kind this broker reads and writes.

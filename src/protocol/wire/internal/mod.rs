@@ -59,7 +59,7 @@ pub use fetch::{FetchAnswer, FetchForm, FetchRequest};
 pub use handle_publish::{HandlePublish, HandlePublishWriter};
 #[doc(hidden)]
 pub use handles::{CredentialHandles, CredentialTable, HandleFault};
-pub use header::{correlation_of, Header, CORRELATION_BYTES, HEADER_BYTES, MAGIC, VERSION};
+pub use header::{CORRELATION_BYTES, HEADER_BYTES, Header, MAGIC, VERSION, correlation_of};
 pub use kind::{Family, Kind, Role};
 #[doc(hidden)]
 pub use marks::{Mark, Marks, MarksView, RecordRole};
@@ -73,17 +73,17 @@ pub use multi_publish::{MultiPublish, MultiPublishWriter};
 pub use multi_records::{BatchAnswer, BatchHead, BatchInFrame, LogBatch, MAX_SHARED_BATCHES};
 #[doc(hidden)]
 pub use multi_records_writer::{BatchEncoder, EncodedBatch, MultiRecordsWriter};
-pub use payloads::{batch_checksum, Payloads, PayloadsIter};
+pub use payloads::{Payloads, PayloadsIter, batch_checksum};
 pub use reader::{BrokenStream, FrameReader, ReadEvent};
 #[doc(hidden)]
 pub use run::{
-    run_frame, EntryAnswer, EntryOutcome, OutgoingSection, Run, RunAnswer, RunEntry, RunSection,
-    MAX_RUN_ENTRIES,
+    EntryAnswer, EntryOutcome, MAX_RUN_ENTRIES, OutgoingSection, Run, RunAnswer, RunEntry,
+    RunSection, run_frame,
 };
 #[doc(hidden)]
 pub use shared_run::{RunSender, SharedRun, SharedRunHead};
 pub use sides::{
-    on_answer_event, on_request_event, refusal, unsupported_kind_refusal, AnswerFault, Inbound,
+    AnswerFault, Inbound, on_answer_event, on_request_event, refusal, unsupported_kind_refusal,
 };
 pub use text::{Credential, Text};
 // Public for the fuzzers.

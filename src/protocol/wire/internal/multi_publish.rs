@@ -8,7 +8,7 @@ use bytes::{BufMut, Bytes};
 
 use super::decode::Fields;
 use super::error::BodyError;
-use super::header::{Header, HEADER_BYTES};
+use super::header::{HEADER_BYTES, Header};
 use super::kind::ExtensionKind;
 use super::payloads::Payloads;
 use super::source::FieldSource;
@@ -156,7 +156,7 @@ pub(super) fn take_frame(kind: ExtensionKind, buffer: &mut Vec<u8>) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{hex, json, Extension};
+    use super::super::{Extension, hex, json};
     use super::*;
 
     fn publish(n: u32) -> ShardPublish {

@@ -10,7 +10,7 @@ use super::decode::Fields;
 use super::error::BodyError;
 use super::kind::ExtensionKind;
 use super::marks::{Mark, Marks, MarksView, RecordRole, TIME_BYTES};
-use super::payloads::{Payloads, PayloadsIter, COUNT_BYTES};
+use super::payloads::{COUNT_BYTES, Payloads, PayloadsIter};
 use super::source::FieldSource;
 use super::text::Text;
 use crate::ids::Generation;

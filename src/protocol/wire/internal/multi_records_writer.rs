@@ -4,10 +4,10 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::header::{Header, CORRELATION_BYTES, HEADER_BYTES};
+use super::header::{CORRELATION_BYTES, HEADER_BYTES, Header};
 use super::kind::ExtensionKind;
 use super::marks::TIME_BYTES;
-use super::multi_records::{checksum_of, BatchHead, LogBatch};
+use super::multi_records::{BatchHead, LogBatch, checksum_of};
 use super::payloads::{COUNT_BYTES, PREFIX_BYTES};
 use crate::ids::CorrelationId;
 

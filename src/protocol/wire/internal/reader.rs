@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use bytes::{Buf, Bytes};
 
 use super::error::FatalReason;
-use super::header::{correlation_of, Header, CORRELATION_BYTES, HEADER_BYTES};
+use super::header::{CORRELATION_BYTES, HEADER_BYTES, Header, correlation_of};
 use super::kind::{ExtensionKind, Kind};
 use crate::ids::{CorrelationId, Offset};
 use crate::limits::MAX_INTERNAL_BODY_BYTES;

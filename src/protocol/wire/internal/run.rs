@@ -14,7 +14,7 @@ use super::error::{BodyError, EncodeError};
 use super::handles::CredentialHandles;
 use super::header::HEADER_BYTES;
 use super::kind::ExtensionKind;
-use super::payloads::{Payloads, COUNT_BYTES, PREFIX_BYTES};
+use super::payloads::{COUNT_BYTES, PREFIX_BYTES, Payloads};
 use super::source::FieldSource;
 use super::text::{Credential, Text};
 use crate::ids::{CorrelationId, Generation, Offset, ShardId};

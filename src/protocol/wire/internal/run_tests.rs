@@ -3,7 +3,7 @@ use bytes::Bytes;
 use super::*;
 use crate::ids::{Namespace, ShardKind, StreamName, TenantId};
 use crate::wire::internal::{
-    hex, json, CredentialTable, Extension, RunSender, SharedRun, SharedRunHead,
+    CredentialTable, Extension, RunSender, SharedRun, SharedRunHead, hex, json,
 };
 
 const ID: CorrelationId = CorrelationId(9);

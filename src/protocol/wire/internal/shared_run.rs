@@ -12,7 +12,7 @@ use super::handles::CredentialHandles;
 use super::header::HEADER_BYTES;
 use super::kind::ExtensionKind;
 use super::run::{
-    invalid_entry_field, put_section, read_id, OutgoingSection, Run, RunSection, MAX_RUN_ENTRIES,
+    MAX_RUN_ENTRIES, OutgoingSection, Run, RunSection, invalid_entry_field, put_section, read_id,
 };
 use super::source::FieldSource;
 use super::text::{Credential, Text};

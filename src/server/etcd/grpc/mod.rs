@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use felix_uring_protocol::catalog::etcd::key::Key;
 use felix_uring_protocol::catalog::etcd::store::{
-    Body, Change, Entry, Health, Request, Response, Revision, Step, WatchEvent, PAGE_KEYS,
+    Body, Change, Entry, Health, PAGE_KEYS, Request, Response, Revision, Step, WatchEvent,
 };
 use prost::Message;
 

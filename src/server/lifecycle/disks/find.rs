@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::{failed, lock, refuse, Disks, Record, Result};
+use super::{Disks, Record, Result, failed, lock, refuse};
 use crate::lifecycle::data_dir;
 
 fn holds_logs(dir: &Path) -> bool {
@@ -61,7 +61,10 @@ impl Disks {
         for dir in resolve(dirs)? {
             match Record::read(&dir)? {
                 Some((id, record)) if !record.paths.contains_key(&id) => {
-                    return refuse(format!("{} was removed from its broker by `felix-uring log spread --remove`; leave it out, or empty it to use it as a new directory", dir.display()));
+                    return refuse(format!(
+                        "{} was removed from its broker by `felix-uring log spread --remove`; leave it out, or empty it to use it as a new directory",
+                        dir.display()
+                    ));
                 }
                 Some((id, record)) => members.push((dir, id, record)),
                 None => others.push(dir),
@@ -81,7 +84,11 @@ impl Disks {
             .map(|_| std::mem::take(&mut record.paths))
             .unwrap_or_default();
         let foreign = |dir: &Path| {
-            refuse(format!("{} and {} hold data of different brokers, or one was given up; mount the right disk, or correct data-dir", dir.display(), known.display()))
+            refuse(format!(
+                "{} and {} hold data of different brokers, or one was given up; mount the right disk, or correct data-dir",
+                dir.display(),
+                known.display()
+            ))
         };
         for (dir, id, its) in members {
             if let Some(other) = record.paths.get(&id) {
@@ -95,7 +102,11 @@ impl Disks {
                 return foreign(&dir);
             }
             if its.serial < record.agreed {
-                return refuse(format!("{} is older than {}; mount the current disk, or restore all data directories from one backup", dir.display(), known.display()));
+                return refuse(format!(
+                    "{} is older than {}; mount the current disk, or restore all data directories from one backup",
+                    dir.display(),
+                    known.display()
+                ));
             }
             record.paths.insert(id, dir);
         }
@@ -149,7 +160,10 @@ impl Disks {
                 return Ok(whole);
             }
         }
-        refuse(format!("{} is one of several data directories, which were moved or copied; first run `felix-uring log spread DIR... --yes` with all of them as they are now", dir.display()))
+        refuse(format!(
+            "{} is one of several data directories, which were moved or copied; first run `felix-uring log spread DIR... --yes` with all of them as they are now",
+            dir.display()
+        ))
     }
 
     /// Whether a broker may start on these directories.
@@ -168,10 +182,16 @@ impl Disks {
             } else {
                 "missing"
             };
-            return refuse(format!("the data directory last seen at {} is {state}; mount its disk and name it in data-dir, or if it is lost for good, see `felix-uring log spread {dirs} --give-up-missing --dry-run`", path.display()));
+            return refuse(format!(
+                "the data directory last seen at {} is {state}; mount its disk and name it in data-dir, or if it is lost for good, see `felix-uring log spread {dirs} --give-up-missing --dry-run`",
+                path.display()
+            ));
         }
         match self.empty.first() {
-            Some(dir) if self.stored.is_some() || holds_logs(self.main()) => refuse(format!("the data directory {} is empty; check that its disk is mounted, and add it with `felix-uring log spread {dirs} --yes`", dir.display())),
+            Some(dir) if self.stored.is_some() || holds_logs(self.main()) => refuse(format!(
+                "the data directory {} is empty; check that its disk is mounted, and add it with `felix-uring log spread {dirs} --yes`",
+                dir.display()
+            )),
             Some(_) | None => Ok(()),
         }
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use storage_uring::atomic_file::replace;
 
-use super::{failed, Result, ServeError};
+use super::{Result, ServeError, failed};
 use crate::lifecycle::identity::files::read_if_present;
 
 pub(super) const FILE: &str = "disks";
@@ -93,7 +93,7 @@ impl Record {
     }
 
     /// The main directory first, the others by path.
-    pub(super) fn ids(&self) -> impl Iterator<Item = Id> {
+    pub(super) fn ids(&self) -> impl Iterator<Item = Id> + use<> {
         let mut ids: Vec<Id> = self.paths.keys().copied().collect();
         ids.sort_by_key(|id| (*id != self.main, &self.paths[id]));
         ids.into_iter()

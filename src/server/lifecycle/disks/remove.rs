@@ -12,7 +12,7 @@ use storage_uring::datadir::Layout;
 
 use super::record::FILE;
 use super::spread::entries;
-use super::{failed, refuse, remove_link, sync, Disks, Id, Record, Result, META_COPY};
+use super::{Disks, Id, META_COPY, Record, Result, failed, refuse, remove_link, sync};
 
 /// What the main directory holds beside the entries that every directory has of its own.
 pub(super) fn main_files(dir: &Path) -> Result<Vec<PathBuf>> {
@@ -75,7 +75,9 @@ impl Disks {
         for file in main_files(self.main())? {
             let (name, copy) = (file.display(), same_name_in(to, &file));
             if self.record.paths.values().any(|dir| dir.starts_with(&file)) {
-                return refuse(format!("{name} holds a data directory and lies in the one to remove; mount it elsewhere"));
+                return refuse(format!(
+                    "{name} holds a data directory and lies in the one to remove; mount it elsewhere"
+                ));
             }
             if !is_repeated && is_present(&copy) {
                 return refuse(format!(

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use bytesize::ByteSize;
 
 use super::remove::main_files;
-use super::{failed, refuse, sync, Disks, Id, Result, META_COPY};
+use super::{Disks, Id, META_COPY, Result, failed, refuse, sync};
 use crate::lifecycle::identity::membership;
 
 impl Disks {
@@ -31,7 +31,10 @@ impl Disks {
             .collect();
         for (id, path) in &self.missing {
             if !gives_up_missing && (*id == self.record.main || self.record.cores.contains(id)) {
-                return refuse(format!("the data directory last seen at {} is missing; name it too, or if it is lost for good, add --give-up-missing", path.display()));
+                return refuse(format!(
+                    "the data directory last seen at {} is missing; name it too, or if it is lost for good, add --give-up-missing",
+                    path.display()
+                ));
             }
             plan.push(format!(
                 "forget the directory last seen at {}",

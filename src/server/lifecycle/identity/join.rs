@@ -8,16 +8,16 @@
 use std::error::Error;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
-use std::sync::{mpsc, Arc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use felix_uring_protocol::catalog::guard::DirectoryAnswer;
 use felix_uring_protocol::catalog::NodeInfo;
+use felix_uring_protocol::catalog::guard::DirectoryAnswer;
 use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId, ShardId, ShardKind};
 use felix_uring_protocol::wire::internal::{
-    encode, on_answer_event, AckMode, CacheOp, CacheOpKind, ErrorCode, Extension, ForwardPublish,
-    FrameReader, Hello, Message, Payloads, ShardRef, Text,
+    AckMode, CacheOp, CacheOpKind, ErrorCode, Extension, ForwardPublish, FrameReader, Hello,
+    Message, Payloads, ShardRef, Text, encode, on_answer_event,
 };
 use quinn_proto::{
     Connection, ConnectionError, DatagramEvent, Dir, Endpoint, Event, StreamId, WriteError,

@@ -15,14 +15,14 @@ use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::Extension;
 use storage_uring::RecoveredSet;
 
-use super::join::{Answer, Questions, Survey, ANNOUNCEMENT};
+use super::join::{ANNOUNCEMENT, Answer, Questions, Survey};
 use super::membership;
 use super::{files, is_overridden, judge, open_guard, refused, tick_retention, warn_lowered};
 use crate::admin::SharedState;
-use crate::config::{first_replicated, Config};
+use crate::config::{Config, first_replicated};
+use crate::lifecycle::ServeError;
 use crate::lifecycle::dir_writer::DirWriter;
 use crate::lifecycle::serve::{catalog_snapshot, start_error};
-use crate::lifecycle::ServeError;
 use crate::tls::PeerTls;
 
 /// The hold on readiness of a broker that has not joined.

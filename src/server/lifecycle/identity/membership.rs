@@ -12,8 +12,8 @@ use storage_uring::atomic_file::replace;
 use storage_uring::datadir::{Layout, Meta};
 
 use super::files::{read_if_present, remove};
-use crate::lifecycle::serve::start_error;
 use crate::lifecycle::ServeError;
+use crate::lifecycle::serve::start_error;
 
 const CATALOG: &str = "catalog.json";
 const DISOWNED: &str = "disowned";

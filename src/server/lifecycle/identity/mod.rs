@@ -14,19 +14,19 @@ use std::time::Duration;
 use felix_uring_engine::event_loop::shard_of;
 use felix_uring_protocol::backup::is_unused_log;
 use felix_uring_protocol::catalog::guard::{
-    fingerprint, Grace, Guard, Identity, Limits, Lowered, Stored,
+    Grace, Guard, Identity, Limits, Lowered, Stored, fingerprint,
 };
-use felix_uring_protocol::catalog::{check_accepted, Catalog, CatalogErrors};
+use felix_uring_protocol::catalog::{Catalog, CatalogErrors, check_accepted};
 use felix_uring_protocol::ids::{Generation, ShardId};
 use felix_uring_protocol::machines::MonoTime;
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use storage_uring::offline::Reader;
 use storage_uring::{LogName, RecoveredSet};
 
+use super::ServeError;
 use super::disks::Disks;
 use super::serve::start_error;
-use super::ServeError;
 use crate::admin::SharedState;
 use crate::config::Config;
 

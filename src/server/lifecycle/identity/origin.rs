@@ -12,18 +12,18 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
-use felix_uring_protocol::catalog::etcd::remembered::Remembered;
-use felix_uring_protocol::catalog::etcd::values::{encode, Cluster, Id, Node};
-use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::Catalog;
+use felix_uring_protocol::catalog::etcd::remembered::Remembered;
+use felix_uring_protocol::catalog::etcd::values::{Cluster, Id, Node, encode};
+use felix_uring_protocol::catalog::etcd::view::View;
 use serde::{Deserialize, Serialize};
 use storage_uring::atomic_file::replace;
 
 use super::files::read_if_present;
 use super::membership::{read_remembered, remember};
 use crate::config::{Config, IfCopied};
-use crate::lifecycle::serve::start_error;
 use crate::lifecycle::ServeError;
+use crate::lifecycle::serve::start_error;
 
 const ORIGIN: &str = "origin";
 /// Stands for the hosts of a detached directory's brokers until they register again. It is never looked up.
@@ -116,7 +116,9 @@ pub(in crate::lifecycle) fn admit(
         remember(dir, &detached)
             .and_then(|()| here.write(dir))
             .map_err(|error| start_error("cannot write to the data directory", &error))?;
-        tracing::warn!("this copy is detached from its cluster; give it an empty etcd, and run `felix-uring cluster recover` with the admin addresses of all copies");
+        tracing::warn!(
+            "this copy is detached from its cluster; give it an empty etcd, and run `felix-uring cluster recover` with the admin addresses of all copies"
+        );
     }
     Ok(here)
 }
@@ -145,10 +147,14 @@ fn judge(
                 return Ok((here, None));
             }
             (IfCopied::Detach, _) if has_files && has_address => {
-                return Err(refusal("the data directory is the original and not a copy; correct data-dir, or unset if-copied"));
+                return Err(refusal(
+                    "the data directory is the original and not a copy; correct data-dir, or unset if-copied",
+                ));
             }
             (IfCopied::Detach, _) if has_address => {
-                return Err(refusal("this copy has the address of its original, where the other brokers would reach it; change internal-listen"));
+                return Err(refusal(
+                    "this copy has the address of its original, where the other brokers would reach it; change internal-listen",
+                ));
             }
             (IfCopied::Detach, Some(peer)) => {
                 return Err(refusal(format!(

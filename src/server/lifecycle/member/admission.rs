@@ -7,16 +7,16 @@ use felix_uring_protocol::catalog::etcd::member::Member;
 use felix_uring_protocol::catalog::etcd::remembered::{Listeners, Remembered};
 use felix_uring_protocol::catalog::etcd::values::Node;
 use felix_uring_protocol::catalog::guard::{Guard, Stored};
-use felix_uring_protocol::catalog::{check_accepted, Catalog, CatalogErrors, HostPort};
+use felix_uring_protocol::catalog::{Catalog, CatalogErrors, HostPort, check_accepted};
 use felix_uring_protocol::machines::MonoTime;
 use storage_uring::RecoveredSet;
 
 use super::Checkpoint;
 use crate::admin::SharedState;
 use crate::config::Config;
+use crate::lifecycle::ServeError;
 use crate::lifecycle::identity::origin::DETACHED_HOST;
 use crate::lifecycle::identity::{check_node, open_guard, tick_retention, warn_lowered};
-use crate::lifecycle::ServeError;
 
 pub(super) struct Admission {
     pub config: Config,

@@ -10,15 +10,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use felix_uring_engine::event_loop::Control;
+use felix_uring_protocol::catalog::Catalog;
 use felix_uring_protocol::catalog::etcd::remembered::{Listeners, Remembered};
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::guard::Identity;
-use felix_uring_protocol::catalog::Catalog;
 use felix_uring_protocol::ids::NodeId;
 use shard_executor::InboxSender;
 use storage_uring::RecoveredSet;
 use tokio::sync::watch;
 
+use super::ServeError;
 use super::dir_writer::DirWriter;
 use super::identity::files;
 use super::identity::membership::{
@@ -26,7 +27,6 @@ use super::identity::membership::{
 };
 use super::serve::start_error;
 use super::signals::Signals;
-use super::ServeError;
 use crate::admin::SharedState;
 use crate::config::Config;
 use crate::etcd;
@@ -112,7 +112,9 @@ impl Membership {
                 .filter(|_| report.has_registered || does_without)
             {
                 if !report.has_registered {
-                    tracing::warn!("starting from the stored catalog; this broker leads nothing until it has registered in etcd");
+                    tracing::warn!(
+                        "starting from the stored catalog; this broker leads nothing until it has registered in etcd"
+                    );
                 }
                 break catalog;
             }

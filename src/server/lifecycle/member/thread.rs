@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_engine::event_loop::Control;
+use felix_uring_protocol::catalog::Catalog;
 use felix_uring_protocol::catalog::etcd::member::{Member, MemberConfig, Output, Task};
 use felix_uring_protocol::catalog::etcd::remembered::Remembered;
 use felix_uring_protocol::catalog::etcd::store::{
@@ -12,14 +13,13 @@ use felix_uring_protocol::catalog::etcd::store::{
 };
 use felix_uring_protocol::catalog::etcd::values::{Id, Node};
 use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::Catalog;
 use felix_uring_protocol::machines::MonoTime;
 use shard_executor::InboxSender;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::admission::Admission;
-use super::{Report, Stage, SAVE_PERIOD};
+use super::{Report, SAVE_PERIOD, Stage};
 use crate::admin::{MemberSnapshot, SharedState};
 use crate::config::Config;
 use crate::etcd::{Client, OpenEtcd, Settings};

@@ -16,13 +16,13 @@ use bytes::Bytes;
 use shard_executor::rt;
 
 use super::{
-    client_config, CloseReason, ConnId, ConnStats, EndpointId, EndpointSpec, Pump, PumpConfig,
-    PumpEvent, ReadEnd, ServerSetup, ServerTls, SharedKeys, StreamError, StreamId,
-    TransportSettings, UdpIo,
+    CloseReason, ConnId, ConnStats, EndpointId, EndpointSpec, Pump, PumpConfig, PumpEvent, ReadEnd,
+    ServerSetup, ServerTls, SharedKeys, StreamError, StreamId, TransportSettings, UdpIo,
+    client_config,
 };
 
-pub use report::{process_cpu_seconds, Latencies, ProbeReport, Span};
-pub use tls::{client_tls, ProbeIdentity};
+pub use report::{Latencies, ProbeReport, Span, process_cpu_seconds};
+pub use tls::{ProbeIdentity, client_tls};
 
 /// Bytes one bulk write carries.
 pub const BULK_PART_BYTES: usize = 64 * 1024;

@@ -1,7 +1,7 @@
 //! CRC-32C with the processor's own instructions. Each entry returns `None` where those are missing or would not pay.
 
 use super::instructions::{
-    add_u16, add_u32, add_u64, add_u8, has_crc, has_multiply, multiply, MAX_BYTES,
+    MAX_BYTES, add_u8, add_u16, add_u32, add_u64, has_crc, has_multiply, multiply,
 };
 
 /// From this length on, `in_thirds` is faster than one sequential pass, despite the cost of combining its three CRCs.

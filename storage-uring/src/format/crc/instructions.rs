@@ -27,7 +27,7 @@ mod processor {
     }
 
     pub(crate) use std::arch::x86_64::{
-        _mm_crc32_u16 as add_u16, _mm_crc32_u32 as add_u32, _mm_crc32_u8 as add_u8,
+        _mm_crc32_u8 as add_u8, _mm_crc32_u16 as add_u16, _mm_crc32_u32 as add_u32,
     };
 
     /// The low half of the product without carries.

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 
 use felix_uring_protocol::catalog::{NameMap, NameSet};
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::client_session::{
-    event_stream_end, EventStreamEnd, ReclaimPause, Shortage,
+    EventStreamEnd, ReclaimPause, Shortage, event_stream_end,
 };
 use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::machines::subscription::{EndReason, Ended};
-use felix_uring_protocol::machines::MonoTime;
 
 use super::super::stream::send;
 use super::{Subscriber, Subscriptions};

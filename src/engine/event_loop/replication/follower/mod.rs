@@ -15,25 +15,25 @@ use std::sync::Arc;
 
 use felix_uring_protocol::catalog::{NameMap, RouteTable};
 use felix_uring_protocol::ids::{Generation, ShardId};
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::agreement::Policy;
 use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::machines::replication::follower::{
-    answer_of_outsider, DiskError, DiskWork, FollowerAction, FollowerLog, FollowerRequest,
-    StoredReadError,
+    DiskError, DiskWork, FollowerAction, FollowerLog, FollowerRequest, StoredReadError,
+    answer_of_outsider,
 };
-use felix_uring_protocol::machines::replication::types::{is_main, ReplicaLog};
+use felix_uring_protocol::machines::replication::types::{ReplicaLog, is_main};
 use felix_uring_protocol::machines::replication::{
     ReplicaLogKey, ReplicaView, ReplicateAnswer, ReplicateBody,
 };
 use felix_uring_protocol::machines::stream::{Label, Labels};
-use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{Marks, MarksView, PayloadsIter};
 use storage_uring::offsets::Offsets;
 use storage_uring::{AppendError, CommitError, Completion, ControlEvent, LogRef, ReadError};
 
 use super::leader::state_of;
 use super::{held_log, log_kind, log_state};
-use crate::event_loop::context::{follower_bound, Context, ReadResult, Reader, Slots, Writer};
+use crate::event_loop::context::{Context, ReadResult, Reader, Slots, Writer, follower_bound};
 use crate::event_loop::host::{Decision, Host, Storage};
 use replies::{Replies, ReplyTo};
 

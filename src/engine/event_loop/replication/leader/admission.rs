@@ -11,10 +11,10 @@ use std::time::Duration;
 use felix_uring_protocol::catalog::etcd::values::SHORT_LEASES;
 use felix_uring_protocol::catalog::{NameMap, RouteTable};
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
-use felix_uring_protocol::machines::cache::Operation;
-use felix_uring_protocol::machines::replication::leader::{takeover_wait, OpeningPhase};
-use felix_uring_protocol::machines::shares::{Pool, Tenant};
 use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::machines::cache::Operation;
+use felix_uring_protocol::machines::replication::leader::{OpeningPhase, takeover_wait};
+use felix_uring_protocol::machines::shares::{Pool, Tenant};
 use felix_uring_protocol::wire::internal::BackupOp;
 
 use super::shard_state::state_of;
@@ -47,11 +47,7 @@ impl Need {
 
     #[inline]
     fn of_publish(is_quorum: bool) -> Self {
-        if is_quorum {
-            Self::Open
-        } else {
-            Self::Lease
-        }
+        if is_quorum { Self::Open } else { Self::Lease }
     }
 
     fn of(work: &Work, is_quorum: bool) -> Option<Self> {

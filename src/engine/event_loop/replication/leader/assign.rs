@@ -6,7 +6,7 @@ use std::sync::Arc;
 use felix_uring_protocol::catalog::{Consistency, RouteTable};
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use felix_uring_protocol::machines::replication::leader::{
-    takeover_wait, HaltReason, LogStart, OpeningPhase, ShardLeader, ShardSpec, ShownMark,
+    HaltReason, LogStart, OpeningPhase, ShardLeader, ShardSpec, ShownMark, takeover_wait,
 };
 use felix_uring_protocol::machines::replication::types::{log_word, logs_of};
 use felix_uring_protocol::wire::internal::ShardRef;
@@ -294,7 +294,9 @@ impl Leader {
         let generation = state_of(&cx.routes, shard).map(|state| state.generation);
         let remedy = match generation {
             Some(_) => HaltReason::LeaderBehind.remedy_on_etcd(),
-            None => "give every broker a catalog with a higher generation for the shard, led by the replica whose log is newest",
+            None => {
+                "give every broker a catalog with a higher generation for the shard, led by the replica whose log is newest"
+            }
         };
         let failure = ShardFailure {
             shard: format!("{shard:#}"),

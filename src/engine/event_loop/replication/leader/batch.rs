@@ -109,7 +109,7 @@ impl RecentBatches {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use felix_uring_protocol::machines::stream::{marks_of, plain_label, PLAIN_LABEL_BYTES};
+    use felix_uring_protocol::machines::stream::{PLAIN_LABEL_BYTES, marks_of, plain_label};
     use storage_uring::Stamp;
 
     use super::*;

@@ -10,16 +10,16 @@ use std::ops::Range;
 use std::time::Duration;
 
 use felix_uring_protocol::ids::NodeId;
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::replication::leader::{CursorPhase, FollowerIdx};
 use felix_uring_protocol::machines::replication::types::is_main;
 use felix_uring_protocol::machines::scheduler::CATCH_UP;
 use felix_uring_protocol::machines::window::{Start, Window};
-use felix_uring_protocol::machines::MonoTime;
 use storage_uring::ReadBatch;
 
-use super::frames::{Outgoing, MAX_SHARED_BATCH_BYTES};
-use super::ship::Fetch;
 use super::Leader;
+use super::frames::{MAX_SHARED_BATCH_BYTES, Outgoing};
+use super::ship::Fetch;
 use crate::event_loop::context::{Context, ReadResult};
 use crate::event_loop::host::{Host, Storage};
 

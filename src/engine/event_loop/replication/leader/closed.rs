@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use felix_uring_protocol::catalog::etcd::notice::Proposed;
 use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::machines::replication::types::log_word;
 use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::machines::replication::types::log_word;
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
-use super::shard_state::{propose, state_of};
 use super::Leader;
+use super::shard_state::{propose, state_of};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::Host;
 use crate::shared::ShardFailure;

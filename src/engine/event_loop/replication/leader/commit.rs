@@ -14,10 +14,10 @@ use std::sync::Arc;
 
 use felix_uring_protocol::catalog::etcd::shard::min_in_sync;
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::replication::leader::{
     HeldBackBy, OpeningPhase, QuorumWaits, Readable, ShownMark,
 };
-use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::ReplicaLog;
 use storage_uring::{AppendError, CommitError, Completion, LogRef};
 

@@ -12,18 +12,18 @@ use felix_uring_protocol::ids::{CorrelationId, NodeId, ShardId};
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::correlation::Family;
 use felix_uring_protocol::machines::outcome::SendResult;
+use felix_uring_protocol::machines::replication::ReplicateBody;
 use felix_uring_protocol::machines::replication::frames::RequestFrame;
 use felix_uring_protocol::machines::replication::leader::{Answered, OpeningPhase};
 use felix_uring_protocol::machines::replication::types::is_main;
-use felix_uring_protocol::machines::replication::ReplicateBody;
 use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::wire::internal::{
-    BatchAnswer, Extension, ExtensionKind, MultiRecordsWriter, MAX_SHARED_BATCHES,
+    BatchAnswer, Extension, ExtensionKind, MAX_SHARED_BATCHES, MultiRecordsWriter,
 };
 
+use super::Leader;
 use super::report::outcome_label;
 use super::ship::{Origin, Prepared};
-use super::Leader;
 use crate::event_loop::context::{Context, Slots};
 use crate::event_loop::host::{Decision, Host};
 use crate::event_loop::internal_fault::internal_fault;
@@ -282,7 +282,7 @@ impl Leader {
         cx.metrics.ship_frames.inc();
         let body = match frame.content.take()? {
             Content::Shared(shared) => {
-                return Some([shared.finish(correlation), Bytes::new(), Bytes::new()])
+                return Some([shared.finish(correlation), Bytes::new(), Bytes::new()]);
             }
             Content::Alone(body) => body,
         };

@@ -10,8 +10,8 @@ use felix_uring_protocol::machines::replication::types::log_word;
 use felix_uring_protocol::wire::internal::ReplicaLog;
 use storage_uring::{AppendError, ControlEvent, LogRef};
 
-use super::commit::refusal;
 use super::Leader;
+use super::commit::refusal;
 use crate::event_loop::context::{Context, Failure, Writer};
 use crate::event_loop::host::{Host, Storage};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_protocol::machines::replication::leader::{CursorPhase, FollowerIdx};
 
-use super::{state_of, Leader, LedShard};
+use super::{Leader, LedShard, state_of};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Storage};
 use crate::shared::lag::{FollowerLag, FollowerState};

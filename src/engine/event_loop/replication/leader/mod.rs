@@ -39,13 +39,13 @@ use std::sync::Arc;
 use felix_uring_protocol::catalog::etcd::disks::CoreDisk;
 use felix_uring_protocol::catalog::{NameMap, NameSet, ShardRoute};
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId, ShardKind};
+use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::ownership::{Owner, Serving, ShardView};
 use felix_uring_protocol::machines::replication::leader::{
     Dispute, FollowerIdx, OpeningPhase, QuorumWaits, ShardEvent, ShardLeader, ShownMark, Speeds,
 };
 use felix_uring_protocol::machines::replication::types::is_main;
 use felix_uring_protocol::machines::shares::Tenant;
-use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::{ReplicaLog, ShardRef};
 use storage_uring::LogRef;
 
@@ -54,8 +54,8 @@ use crate::event_loop::host::{Decision, Host, Storage};
 use crate::shared::ShardFailure;
 use crate::throttle::Throttle;
 
-pub(crate) use commit::{refusal, Leading};
-pub(crate) use frames::{batch_answers, Outgoing, FRAME_COST_BYTES};
+pub(crate) use commit::{Leading, refusal};
+pub(crate) use frames::{FRAME_COST_BYTES, Outgoing, batch_answers};
 pub(crate) use report::LeaderTally;
 pub(crate) use shard_state::state_of;
 pub(crate) use ship::LinkState;

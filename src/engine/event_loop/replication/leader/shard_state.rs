@@ -14,7 +14,7 @@ use felix_uring_protocol::machines::replication::leader::{
 };
 
 use super::{Leader, LedShard};
-use crate::event_loop::context::{shard_of, Context};
+use crate::event_loop::context::{Context, shard_of};
 use crate::event_loop::host::{Host, Storage};
 
 /// `None` with a catalog file.

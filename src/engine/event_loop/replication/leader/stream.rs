@@ -8,9 +8,9 @@ use felix_uring_protocol::machines::stream::encode_record;
 use felix_uring_protocol::wire::internal::{BatchEncoder, BatchHead, EncodedBatch};
 use storage_uring::LogRef;
 
-use super::frames::MAX_SHARED_BATCH_BYTES;
-use super::ship::{Origin, FRAME_HEAD_BYTES};
 use super::Leader;
+use super::frames::MAX_SHARED_BATCH_BYTES;
+use super::ship::{FRAME_HEAD_BYTES, Origin};
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Storage};
 

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Add;
 
-use super::{hand_overs, Balancer, Role, Stream};
+use super::{Balancer, Role, Stream, hand_overs};
 use crate::ids::ShardId;
 
 /// What a move does for its two cores, best first.

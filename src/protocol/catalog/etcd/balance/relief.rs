@@ -2,7 +2,7 @@
 //!
 //! Relieving lowers the overload, and no other move of a stand-in raises it, so leaders do not go back and forth.
 
-use super::{find_chain, Balancer, HandOver, Role, Stream};
+use super::{Balancer, HandOver, Role, Stream, find_chain};
 use crate::ids::NodeId;
 
 /// The most chains of hand-overs that one call looks for, since each search sorts all shards.
@@ -62,7 +62,7 @@ impl Balancer<'_> {
     fn hand_overs_cheapest_last(
         &self,
         streams: &[Stream],
-    ) -> impl Iterator<Item = HandOver<(usize, usize)>> {
+    ) -> impl Iterator<Item = HandOver<(usize, usize)>> + use<> {
         let totals = &self.totals[Role::Leader as usize];
         let mut priced = Vec::new();
         for (stream_at, stream) in streams.iter().enumerate() {

@@ -6,7 +6,7 @@
 use std::ops::Add;
 
 use super::cores::Cost;
-use super::{add_shard, Balancer, Placed, Role, Stream};
+use super::{Balancer, Placed, Role, Stream, add_shard};
 use crate::catalog::etcd::slots::MAX_SLOTS;
 
 /// The most slots that are tried for a shard. It matters only if its brokers have unlike numbers of cores.

@@ -4,7 +4,7 @@
 use std::cmp::Ordering;
 use std::time::Duration;
 
-use super::{Member, Output, Task, Trouble, RETRY};
+use super::{Member, Output, RETRY, Task, Trouble};
 use crate::catalog::etcd::key::Key;
 use crate::catalog::etcd::store::{Entry, Request, Revision, StoreError, WatchEvent};
 use crate::catalog::etcd::values::{ClusterState, FEATURES};
@@ -350,7 +350,7 @@ mod tests {
     use super::super::MemberConfig;
     use super::*;
     use crate::catalog::etcd::store::{Body, Response};
-    use crate::catalog::etcd::values::{encode, Cluster, Id};
+    use crate::catalog::etcd::values::{Cluster, Id, encode};
     use crate::catalog::etcd::view::Snapshot;
     use crate::ids::NodeId;
 

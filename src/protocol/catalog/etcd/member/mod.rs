@@ -99,7 +99,9 @@ pub enum Output {
 pub enum Trouble {
     #[error(transparent)]
     Store(StoreError),
-    #[error("the catalog went back: etcd has lost writes that this broker has seen; run `felix-uring cluster recover`")]
+    #[error(
+        "the catalog went back: etcd has lost writes that this broker has seen; run `felix-uring cluster recover`"
+    )]
     WentBack,
     #[error("the catalog is being rewritten; if the command was interrupted, run it again")]
     Recovering,
@@ -355,7 +357,11 @@ impl Member {
     fn on_health(&mut self, health: Health) {
         let is_filling = |health: &Health| health.used_bytes > health.quota_bytes / 5 * 3;
         if is_filling(&health) && !self.health.as_ref().is_some_and(is_filling) {
-            tracing::warn!(health.used_bytes, health.quota_bytes, "etcd is over 60 % full; set its --auto-compaction-retention and run `etcdctl defrag`");
+            tracing::warn!(
+                health.used_bytes,
+                health.quota_bytes,
+                "etcd is over 60 % full; set its --auto-compaction-retention and run `etcdctl defrag`"
+            );
         }
         if self.health.is_none() && health.version.starts_with("3.4.") {
             tracing::warn!(

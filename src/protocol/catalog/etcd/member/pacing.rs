@@ -56,7 +56,7 @@ mod tests {
     use crate::catalog::etcd::key::Key;
     use crate::catalog::etcd::shard::{Replica, ShardState};
     use crate::catalog::etcd::store::{Body, Entry, Response, WatchEvent};
-    use crate::catalog::etcd::values::{encode, Cluster, ClusterState, Id};
+    use crate::catalog::etcd::values::{Cluster, ClusterState, Id, encode};
     use crate::ids::{Generation, NodeId};
 
     /// Enough for a pause of 250 ms.

@@ -12,7 +12,7 @@ use super::{Member, Output, Task};
 use crate::catalog::etcd::key::Key;
 use crate::catalog::etcd::notice::{Proposal, ProposalId, Proposed};
 use crate::catalog::etcd::shard::{Phase, ShardState, Writer};
-use crate::catalog::etcd::store::{Change, Entry, Revision, Step, MAX_STEPS};
+use crate::catalog::etcd::store::{Change, Entry, MAX_STEPS, Revision, Step};
 use crate::catalog::etcd::values::{decode, encode};
 use crate::ids::ShardId;
 

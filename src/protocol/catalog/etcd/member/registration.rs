@@ -11,7 +11,7 @@ use super::{Member, Task};
 use crate::catalog::etcd::key::Key;
 use crate::catalog::etcd::slots::{CORE_SLOTS, MOVED_SLOTS};
 use crate::catalog::etcd::store::{Change, LeaseId, Request, Revision, Step};
-use crate::catalog::etcd::values::{Holder, Id, Intent, Live, Node, FEATURES};
+use crate::catalog::etcd::values::{FEATURES, Holder, Id, Intent, Live, Node};
 use crate::ids::NodeId;
 use crate::time::MonoTime;
 
@@ -246,7 +246,9 @@ impl Member {
         let is_restart = other.storage == self.config.storage
             && self.view.nodes.get(me)?.internal == self.config.node.internal;
         if !is_restart && self.registration.claimed_at.is_none() {
-            tracing::warn!("this node id is still registered with another address or data directory; waiting for that registration to expire, up to catalog-lease-s");
+            tracing::warn!(
+                "this node id is still registered with another address or data directory; waiting for that registration to expire, up to catalog-lease-s"
+            );
         }
         let since = *self.registration.claimed_at.get_or_insert(self.now);
         (is_restart && self.is_due(since + self.config.confirm_after)).then(|| self.enter(lease))

@@ -9,7 +9,7 @@ use crate::catalog::etcd::disks::Disks;
 use crate::catalog::etcd::slots::CORE_SLOTS;
 use crate::catalog::etcd::store::{Change, Entry};
 use crate::catalog::etcd::values::{Cluster, ClusterState, Id, Node};
-use crate::catalog::{core_of, CorePins, RouteBuilder, RouteTable};
+use crate::catalog::{CorePins, RouteBuilder, RouteTable, core_of};
 
 const CORES: u16 = 16;
 

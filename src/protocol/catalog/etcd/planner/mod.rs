@@ -21,10 +21,10 @@ use std::time::Duration;
 
 use super::key::{Key, Name};
 use super::placement::Placer;
-use super::shard::{min_in_sync, Replica, ShardState};
+use super::shard::{Replica, ShardState, min_in_sync};
 use super::slots::NewSlots;
 use super::store::Step;
-use super::values::{Intent, Spec, MAX_SHARDS};
+use super::values::{Intent, MAX_SHARDS, Spec};
 use super::view::{Versioned, View};
 use crate::catalog::Consistency;
 use crate::ids::{Generation, NodeId, ShardId};

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::leaders::{Leaders, DISKS_ARE_KNOWN};
 use super::Facts;
+use super::leaders::{DISKS_ARE_KNOWN, Leaders};
 use crate::catalog::etcd::planned::LOAD_PATIENCE;
 use crate::catalog::etcd::shard::{Goal, ShardState};
 use crate::catalog::etcd::values::{Intent, PlannerLimits, Spec};
@@ -104,7 +104,9 @@ impl<'a> Moves<'a> {
         };
         let is_paused = is_mass_loss && view.nodes.keys().any(is_overdue);
         if is_paused && !timers.is_paused {
-            tracing::warn!("more than a third of the brokers are gone; their replicas are replaced only after 10 minutes");
+            tracing::warn!(
+                "more than a third of the brokers are gone; their replicas are replaced only after 10 minutes"
+            );
         }
         timers.is_paused = is_paused;
         let is_lost = |node| is_overdue(node) && !is_mass_loss;

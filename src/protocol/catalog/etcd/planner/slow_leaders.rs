@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Facts;
-use crate::catalog::etcd::shard::{min_in_sync, ShardState};
+use crate::catalog::Consistency;
+use crate::catalog::etcd::shard::{ShardState, min_in_sync};
 use crate::catalog::etcd::store::Step;
 use crate::catalog::etcd::values::Spec;
 use crate::catalog::etcd::view::Versioned;
-use crate::catalog::Consistency;
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::time::MonoTime;
 

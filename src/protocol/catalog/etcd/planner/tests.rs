@@ -6,7 +6,7 @@ use super::*;
 use crate::catalog::etcd::disks::{Disks, MAX_DAMAGED};
 use crate::catalog::etcd::shard::{Goal, Phase};
 use crate::catalog::etcd::store::{Change, Entry};
-use crate::catalog::etcd::values::{encode, Cluster, ClusterState, Id, Live, Node};
+use crate::catalog::etcd::values::{Cluster, ClusterState, Id, Live, Node, encode};
 use crate::stall::DiskPace;
 use crate::wire::routing::Routing;
 
@@ -183,10 +183,11 @@ fn a_slow_replica_replaces_only_a_leader_that_stays_stalled() {
         .for_each(|it| rig.set_pace(it, DiskPace::Slow));
     assert_eq!(rig.after(14).leader.node, replicas[0]);
     assert_eq!(rig.after(3).leader.node, replicas[1]);
-    assert!(!rig
-        .view
-        .place(&shard(), Vec::new(), 5)
-        .contains(&replicas[0]));
+    assert!(
+        !rig.view
+            .place(&shard(), Vec::new(), 5)
+            .contains(&replicas[0])
+    );
 }
 
 #[test]

@@ -3,11 +3,11 @@
 use std::borrow::Cow;
 
 use super::{OwedId, RefusedFrame, State, StreamDirection, StreamSession, Verdict};
+use crate::machines::MonoTime;
 use crate::machines::client_code;
 use crate::machines::client_session::classify::frame_too_large;
 use crate::machines::client_session::{Incoming, PublishReply, Requested};
 use crate::machines::correlation::Family;
-use crate::machines::MonoTime;
 use crate::wire::client::answers::Unsupported;
 use crate::wire::client::{ErrorCode, Features, Refusal, WireCode};
 

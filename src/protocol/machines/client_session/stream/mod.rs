@@ -32,9 +32,9 @@ use bytes::BytesMut;
 use super::classify::{PublishReply, Requested};
 use crate::ids::{CorrelationId, Offset};
 use crate::limits::MAX_CLIENT_FRAME_BYTES;
+use crate::machines::MonoTime;
 use crate::machines::client_code;
 use crate::machines::correlation::Slots;
-use crate::machines::MonoTime;
 use crate::wire::client::ack::{put_accepted, put_publish_ok};
 use crate::wire::client::answers::{
     ErrorAnswer, NotLeader, PublishErrorAnswer, PublishOk, PublishRefused, RefusedReason,

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::machines::client_session::{classify, Incoming};
+use crate::machines::client_session::{Incoming, classify};
 use crate::wire::client::{Request, ToBroker};
 
 const BINARY: PublishReply = PublishReply::Binary { request_id: 7 };

@@ -45,8 +45,8 @@ impl StreamSession {
 mod tests {
     use super::super::{Reply, StreamAction, StreamDirection, StreamLimits, Verdict, Written};
     use super::*;
-    use crate::machines::client_session::{Incoming, PublishReply};
     use crate::machines::MonoTime;
+    use crate::machines::client_session::{Incoming, PublishReply};
     use crate::wire::client::{Answer, ErrorCode, PublishOutcome};
 
     #[test]
@@ -66,8 +66,12 @@ mod tests {
                 false => it.end_withdrawn(),
             }
             let actions = Vec::from_iter(std::iter::from_fn(|| it.poll_action()));
-            let [StreamAction::Write(Reply::Ack(ack)), StreamAction::Write(Reply::Answer(Answer::ErrorAnswer(_))), StreamAction::Finish, StreamAction::StopReading] =
-                &actions[..]
+            let [
+                StreamAction::Write(Reply::Ack(ack)),
+                StreamAction::Write(Reply::Answer(Answer::ErrorAnswer(_))),
+                StreamAction::Finish,
+                StreamAction::StopReading,
+            ] = &actions[..]
             else {
                 panic!("{actions:?}");
             };

@@ -4,10 +4,10 @@ use super::position::mark_at_first_contact;
 use super::{DiskWork, FollowerLog, FollowerNote, FollowerRequest, LogHealth, Matched, Stage};
 use crate::ids::{Generation, NodeId};
 use crate::machines::outcome::PeerCode;
-use crate::machines::ownership::{check_replication, ReplicaSetView};
+use crate::machines::ownership::{ReplicaSetView, check_replication};
 use crate::machines::replication::history::Newest;
 use crate::machines::replication::types::{
-    ReplicaView, ReplicateAnswer, ReplicateBody, DUPLICATE_LEADER,
+    DUPLICATE_LEADER, ReplicaView, ReplicateAnswer, ReplicateBody,
 };
 
 pub(super) type Objection = (PeerCode, &'static str);

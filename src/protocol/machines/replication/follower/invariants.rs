@@ -3,7 +3,7 @@
 use super::{DiskWork, FollowerLog};
 use crate::ids::Generation;
 use crate::machines::replication::types::ReplicateAnswer;
-use crate::machines::replication::violation::{require, Violation};
+use crate::machines::replication::violation::{Violation, require};
 
 impl FollowerLog {
     /// The invariant for which this replica has halted. It then changes nothing and refuses every request.

@@ -43,7 +43,7 @@ use crate::machines::rewind::Rewind;
 use crate::machines::stream::Label;
 
 use super::history::trusted_commit;
-use super::types::{is_a_state, is_main, LogState, ReplicaLog, ReplicaView, ReplicateAnswer};
+use super::types::{LogState, ReplicaLog, ReplicaView, ReplicateAnswer, is_a_state, is_main};
 use super::violation::Violation;
 use position::Positions;
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::generations::inherited_end;
 use super::position::{
-    droppable, has_nothing_to_show, highest_start_given, is_below_the_unknown, overlap, Positions,
+    Positions, droppable, has_nothing_to_show, highest_start_given, is_below_the_unknown, overlap,
 };
 use super::{
     Change, Current, DiskWork, FollowerAction, FollowerLog, FollowerNote, FollowerRequest,
@@ -88,7 +88,7 @@ impl FollowerLog {
     fn owe_matched(&mut self, request: FollowerRequest) {
         match self.match_mark().zip(inherited_end(&request)) {
             Some((mark, end)) if mark >= end && mark < self.at.tail => {
-                return self.on_difference(request, mark)
+                return self.on_difference(request, mark);
             }
             Some((mark, end)) if mark >= end => self.begin_if_first(&request, request.generation),
             Some(_) | None => {}

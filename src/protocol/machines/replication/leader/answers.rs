@@ -4,10 +4,10 @@ use super::cursor::{AskId, Cursor, Halt, LogView, Pause, PauseCause, Sent};
 use super::halt::HaltReason;
 use super::limits::ShipLimits;
 use crate::ids::Generation;
-use crate::machines::outcome::PeerCode;
-use crate::machines::replication::types::{ReplicaStatus, DUPLICATE_LEADER};
-use crate::machines::rewind::Rewind;
 use crate::machines::MonoTime;
+use crate::machines::outcome::PeerCode;
+use crate::machines::replication::types::{DUPLICATE_LEADER, ReplicaStatus};
+use crate::machines::rewind::Rewind;
 
 /// How long a follower is left alone that has answered `Unauthorized`, or `Malformed` to every resend.
 const REFUSAL_RETRY: std::time::Duration = std::time::Duration::from_secs(30);

@@ -362,7 +362,7 @@ impl Cursor {
             (true, _) => {
                 return Want::Status {
                     confirm: self.exchange.claims,
-                }
+                };
             }
             (false, Some(from)) => return Want::Fetch { from },
             (false, None) => {}

@@ -48,8 +48,8 @@ pub use limits::ShipLimits;
 pub use opening::{LeadRefusal, LogStart, Opening, OpeningPhase, OwnRun};
 pub use readers::{HeldBackBy, Readable, ShownMark};
 pub use shard::{
-    takeover_wait, FollowerFacts, FollowerIdx, HaltedReplica, InSyncSpec, RebuildSlots, ShardEvent,
-    ShardLeader, ShardSpec, Stuck,
+    FollowerFacts, FollowerIdx, HaltedReplica, InSyncSpec, RebuildSlots, ShardEvent, ShardLeader,
+    ShardSpec, Stuck, takeover_wait,
 };
 #[doc(hidden)]
 pub use speed::Speeds;

@@ -23,12 +23,16 @@ pub struct LogStart {
 /// Why a broker may not lead a shard at a generation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LeadRefusal {
-    #[error("generation {accepted} was accepted here already; the catalog names {asked}: use {accepted} or more, and a leader that holds what was written since")]
+    #[error(
+        "generation {accepted} was accepted here already; the catalog names {asked}: use {accepted} or more, and a leader that holds what was written since"
+    )]
     OlderGeneration {
         asked: Generation,
         accepted: Generation,
     },
-    #[error("generation {asked} was led by {leader}; a generation has one leader for all time: raise it")]
+    #[error(
+        "generation {asked} was led by {leader}; a generation has one leader for all time: raise it"
+    )]
     LedByAnother { asked: Generation, leader: NodeId },
 }
 

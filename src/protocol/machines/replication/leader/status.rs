@@ -6,9 +6,9 @@ use std::time::Duration;
 use super::answers::{Answered, Context};
 use super::cursor::{AskId, Cursor, Sent, Want};
 use super::halt::HaltReason;
+use crate::machines::MonoTime;
 use crate::machines::outcome::PeerCode;
 use crate::machines::replication::types::ReplicaStatus;
-use crate::machines::MonoTime;
 
 /// The longest that the leader waits for a batch to carry a new commit offset, before it sends the offset in a probe.
 const COMMIT_LINGER: Duration = Duration::from_millis(200);

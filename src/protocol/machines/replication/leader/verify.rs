@@ -10,7 +10,7 @@ use std::fmt;
 use super::halt::HaltReason;
 use crate::ids::{Generation, NodeId};
 use crate::machines::replication::history::trusted_commit;
-use crate::machines::replication::types::{log_word, LogState, ReplicaLog, ReplicaStatus};
+use crate::machines::replication::types::{LogState, ReplicaLog, ReplicaStatus, log_word};
 
 /// One of the leader's logs, as it was when this broker started leading.
 #[derive(Debug, Clone, Copy)]

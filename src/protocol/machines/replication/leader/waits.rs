@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use crate::machines::rewind::Rewind;
 use crate::machines::MonoTime;
+use crate::machines::rewind::Rewind;
 
 /// The writes of one shard that wait for the commit offset, in log order. `W` identifies the writer
 /// to answer.

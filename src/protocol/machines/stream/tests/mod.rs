@@ -5,8 +5,8 @@ use storage_uring::{ReadBatch, Stamp};
 
 use super::*;
 use crate::machines::cache::CacheFailure;
-use crate::wire::client::messages::{RefusedReason, StateChange};
 use crate::wire::client::Blob;
+use crate::wire::client::messages::{RefusedReason, StateChange};
 use crate::wire::internal::{Mark, Payloads, RecordRole};
 
 mod checkpoints;

@@ -1,4 +1,4 @@
-use super::super::{hex, json, Frame, FrameReader};
+use super::super::{Frame, FrameReader, hex, json};
 use super::*;
 use crate::ids::Offset;
 

@@ -4,23 +4,23 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
 use bytes::{BufMut, Bytes};
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
 use super::run;
 use super::{
-    decoded, message_to_json, number_of, payloads_to_json, refused, shard_to_json, wrong,
-    LineError, Object,
+    LineError, Object, decoded, message_to_json, number_of, payloads_to_json, refused,
+    shard_to_json, wrong,
 };
 use crate::ids::CorrelationId;
 use crate::wire::client::messages::CacheCondition;
 use crate::wire::internal::extension::{ExtensionSource, MAX_GENERATIONS};
 use crate::wire::internal::handle_publish::{HandlePublish, PublishRun};
 use crate::wire::internal::hex::{from_hex, to_hex};
-use crate::wire::internal::multi_publish::{ShardPublish, MAX_PUBLISHES};
+use crate::wire::internal::multi_publish::{MAX_PUBLISHES, ShardPublish};
 use crate::wire::internal::source::FieldSource;
 use crate::wire::internal::{
-    BatchAnswer, Credential, DecodeError, Extension, ExtensionKind, LogBatch, Mark, MarkedRecords,
-    Marks, Message, MultiPublish, Payloads, RecordRole, ReplicaLog, RunAnswer, MAX_SHARED_BATCHES,
+    BatchAnswer, Credential, DecodeError, Extension, ExtensionKind, LogBatch, MAX_SHARED_BATCHES,
+    Mark, MarkedRecords, Marks, Message, MultiPublish, Payloads, RecordRole, ReplicaLog, RunAnswer,
 };
 
 pub(super) fn decode(kind: ExtensionKind, correlation: CorrelationId, body: Bytes) -> Value {

@@ -8,7 +8,7 @@ mod extension;
 mod run;
 
 use bytes::Bytes;
-use serde_json::{json, Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::codes::ErrorCode;
 use super::decode::decode_frame;
@@ -16,7 +16,7 @@ use super::encode::encode;
 use super::error::{BodyError, DecodeError, EncodeError};
 use super::extension::Extension;
 use super::header::HEADER_BYTES;
-use super::hex::{from_hex, to_hex, HexError};
+use super::hex::{HexError, from_hex, to_hex};
 use super::kind::{ExtensionKind, Kind};
 use super::message::{Message, Records, ShardRef};
 use super::payloads::Payloads;

@@ -1,14 +1,14 @@
 //! The JSON form of runs and their answers.
 
-use serde_json::{json, Value};
+use serde_json::{Value, json};
 
-use super::{payloads_to_json, wrong, LineError, Object};
+use super::{LineError, Object, payloads_to_json, wrong};
 use crate::ids::CorrelationId;
 use crate::wire::internal::run::{invalid_entry_field, read_id};
 use crate::wire::internal::source::FieldSource;
 use crate::wire::internal::{
-    Credential, EntryAnswer, EntryOutcome, Run, RunAnswer, RunEntry, RunSection, RunSender,
-    SharedRun, MAX_RUN_ENTRIES,
+    Credential, EntryAnswer, EntryOutcome, MAX_RUN_ENTRIES, Run, RunAnswer, RunEntry, RunSection,
+    RunSender, SharedRun,
 };
 
 pub(super) fn to_json(run: &Run) -> Value {

@@ -11,7 +11,7 @@ use crate::catalog::etcd::slots::MOVED_SLOTS;
 use crate::catalog::etcd::values::Intent;
 use crate::catalog::{CorePins, RouteBuilder};
 use crate::ids::NodeId;
-use model::{name, node, Model, Origin};
+use model::{Model, Origin, name, node};
 
 /// Three brokers that lead 16 shards each.
 fn three_brokers(cores: u16) -> Model {

@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use crate::catalog::RouteTable;
 use crate::catalog::etcd::disks::Disks;
 use crate::catalog::etcd::key::{Key, Name};
 use crate::catalog::etcd::placement::Placer;
 use crate::catalog::etcd::planner::{Planner, Presence};
 use crate::catalog::etcd::rebalance::Sizes;
-use crate::catalog::etcd::shard::{min_in_sync, Goal, Phase, ShardState};
+use crate::catalog::etcd::shard::{Goal, Phase, ShardState, min_in_sync};
 use crate::catalog::etcd::store::{Change, Entry, Step};
 use crate::catalog::etcd::values::{
-    Cluster, ClusterState, Id, Intent, Live, Node, PlannerLimits, FEATURES,
+    Cluster, ClusterState, FEATURES, Id, Intent, Live, Node, PlannerLimits,
 };
 use crate::catalog::etcd::view::View;
-use crate::catalog::RouteTable;
 use crate::ids::{Generation, NodeId, ShardId};
 use crate::stall::DiskPace;
 use crate::time::MonoTime;

@@ -8,7 +8,7 @@ use rand::rngs::ChaCha8Rng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::model::{name, node, Model, Origin};
+use super::model::{Model, Origin, name, node};
 use crate::catalog::etcd::shard::ShardState;
 use crate::ids::NodeId;
 

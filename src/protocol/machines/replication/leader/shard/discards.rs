@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::{FollowerIdx, ReportGate, ShardLeader};
 use crate::ids::NodeId;
+use crate::machines::MonoTime;
 use crate::machines::replication::leader::halt::HaltReason;
 use crate::machines::replication::leader::status::Heard;
-use crate::machines::MonoTime;
 use crate::wire::internal::ReplicaLog;
 
 /// For how long after the leader has read a whole log replicas of it may be discarded.

@@ -2,7 +2,7 @@
 
 use super::{FollowerIdx, ReportGate, ShardEvent, ShardLeader};
 use crate::machines::replication::leader::cursor::Want;
-use crate::machines::replication::violation::{require, Violation};
+use crate::machines::replication::violation::{Violation, require};
 
 impl<G: ReportGate> ShardLeader<G> {
     /// The invariant for which this leader has closed its shard.
@@ -47,10 +47,10 @@ impl<G: ReportGate> ShardLeader<G> {
         let shipped = &self.logs[at];
         let base = match want {
             Want::Nothing | Want::Probe { .. } | Want::Fetch { .. } | Want::Status { .. } => {
-                return Ok(())
+                return Ok(());
             }
             Want::Truncation { at } => {
-                return require(at >= shipped.began, "I3: a truncation of inherited records")
+                return require(at >= shipped.began, "I3: a truncation of inherited records");
             }
             Want::Rebuild => {
                 let halt = shipped.cursors[usize::from(follower.0)].halt;
@@ -82,9 +82,9 @@ impl<G: ReportGate> ShardLeader<G> {
 mod tests {
     use super::*;
     use crate::ids::{Generation, NodeId};
+    use crate::machines::MonoTime;
     use crate::machines::replication::leader::{LogStart, MajorityAlone, ShardSpec};
     use crate::machines::replication::{LogState, ReplicaLog};
-    use crate::machines::MonoTime;
 
     #[test]
     fn a_commit_that_breaks_an_invariant_closes_the_shard_instead() {

@@ -7,10 +7,10 @@
 
 use super::{FollowerIdx, ReportGate, ShardLeader, ShippedLog};
 use crate::ids::Generation;
-use crate::machines::replication::history::{end_of, History};
+use crate::machines::replication::history::{History, end_of};
 use crate::machines::replication::leader::cursor::{Cursor, Want};
 use crate::machines::replication::leader::status::{Heard, Surplus};
-use crate::machines::replication::types::{is_main, ReplicaStatus, ReplicateBody};
+use crate::machines::replication::types::{ReplicaStatus, ReplicateBody, is_main};
 use crate::wire::internal::ReplicaLog;
 
 /// The generations and their first offsets that a leader sends, ending with its own, which begins at `began`.

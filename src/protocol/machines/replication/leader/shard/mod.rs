@@ -23,14 +23,14 @@ use super::gate::{FollowerPosition, MajorityAlone, ReportGate, ReportId};
 use super::halt::HaltReason;
 use super::opening::{LeadRefusal, LogStart, Opening, OpeningPhase};
 use super::verify::{Dispute, OwnLog};
-use crate::machines::replication::types::{is_a_state, ReplicateBody};
+use crate::machines::MonoTime;
+use crate::machines::replication::types::{ReplicateBody, is_a_state};
 use crate::machines::replication::violation::Violation;
 use crate::machines::rewind::Rewind;
-use crate::machines::MonoTime;
 use crate::wire::internal::ReplicaLog;
 
 pub use discards::Stuck;
-pub use in_sync::{takeover_wait, FollowerFacts, InSyncSpec};
+pub use in_sync::{FollowerFacts, InSyncSpec, takeover_wait};
 pub use types::{FollowerIdx, HaltedReplica, RebuildSlots, ShardEvent, ShardSpec};
 
 struct ShippedLog {

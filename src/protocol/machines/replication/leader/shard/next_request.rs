@@ -1,10 +1,10 @@
 //! Chooses the next request for a follower among the logs of a shard.
 
 use super::{FollowerIdx, ReportGate, ShardLeader};
+use crate::machines::MonoTime;
 use crate::machines::replication::leader::cursor::{Cursor, LogView, Want};
 use crate::machines::replication::leader::opening::OpeningPhase;
 use crate::machines::replication::types::is_a_state;
-use crate::machines::MonoTime;
 use crate::wire::internal::ReplicaLog;
 
 impl<G: ReportGate> ShardLeader<G> {

@@ -2,10 +2,10 @@
 //! that has trimmed records that retention must keep, or whose group positions lie past dead letters that it lacks.
 
 use super::{ReportGate, ShardLeader, ShippedLog};
+use crate::machines::MonoTime;
 use crate::machines::replication::leader::answers::{Context, Effects};
 use crate::machines::replication::leader::cursor::{Cursor, Want};
 use crate::machines::replication::leader::halt::HaltReason;
-use crate::machines::MonoTime;
 use crate::wire::internal::ReplicaLog;
 
 impl ShippedLog {

@@ -9,10 +9,10 @@ use std::ops::{Deref, DerefMut, Index, IndexMut, Range};
 
 use super::{FollowerIdx, ReportGate, ShardLeader, ShippedLog};
 use crate::ids::Generation;
+use crate::machines::MonoTime;
 use crate::machines::replication::leader::answers::{Answered, Context, Effects};
 use crate::machines::replication::leader::cursor::{AskId, Cursor, Sent, Want};
 use crate::machines::rewind::Rewind;
-use crate::machines::MonoTime;
 use crate::wire::internal::ReplicaLog;
 
 /// A shard's logs, the main log first. Whoever borrows a companion log mutably ends the companions' idleness, so no

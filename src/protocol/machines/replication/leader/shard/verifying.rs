@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use super::counters::{CounterQuorum, COUNTERS};
+use super::counters::{COUNTERS, CounterQuorum};
 use super::{RebuildSlots, ReportGate, ShardEvent, ShardLeader, ShardSpec};
+use crate::machines::MonoTime;
 use crate::machines::replication::leader::cursor::Cursor;
 use crate::machines::replication::leader::halt::HaltReason;
 use crate::machines::replication::leader::opening::{LeadRefusal, LogStart, Opening, OpeningPhase};
 use crate::machines::replication::leader::status::Heard;
-use crate::machines::replication::leader::verify::{is_elected, Dispute, Standing};
-use crate::machines::MonoTime;
+use crate::machines::replication::leader::verify::{Dispute, Standing, is_elected};
 
 /// How long a leader waits for the remaining followers' statuses once a majority, itself included, has shown no records
 /// that it lacks. A late follower may be the only one to reveal that the leader's disk is an old backup.

@@ -37,9 +37,10 @@ fn ship(lead: &mut Lead, follower: FollowerIdx, end: u64) {
         bytes: 1,
     };
     let now = lead.now;
-    assert!(lead
-        .leader
-        .on_fetched(follower, log, asked.id, fetched, now));
+    assert!(
+        lead.leader
+            .on_fetched(follower, log, asked.id, fetched, now)
+    );
     lead.answer_log(follower, log, asked.id, ok(end));
 }
 
@@ -299,9 +300,11 @@ fn trimmed(lead: &mut Lead, follower: FollowerIdx, log: ReplicaLog, base: u64) -
     assert!(matches!(asked.ask, Ask::Fetch { .. }), "{asked:?}");
     lead.leader.on_log(log, base, base + 5);
     let (fetched, now) = (Fetched::Trimmed, lead.now);
-    assert!(!lead
-        .leader
-        .on_fetched(follower, log, asked.id, fetched, now));
+    assert!(
+        !lead
+            .leader
+            .on_fetched(follower, log, asked.id, fetched, now)
+    );
     asked.id
 }
 

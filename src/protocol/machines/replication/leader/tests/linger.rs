@@ -1,6 +1,6 @@
 //! I97: which records linger for the followers outside the in-sync set, and that nobody is blamed for it.
 
-use super::in_sync::{Rig, LETTERS};
+use super::in_sync::{LETTERS, Rig};
 use super::*;
 use crate::catalog::etcd::planned::PlannedChange;
 

@@ -18,10 +18,10 @@ use std::time::Duration;
 use super::*;
 use crate::ids::ShardKind;
 use crate::ids::{Generation, NodeId, Offset};
+use crate::machines::MonoTime;
 use crate::machines::outcome::PeerCode;
 use crate::machines::replication::history::{History, HistoryEntry};
-use crate::machines::replication::types::{logs_of, LogState};
-use crate::machines::MonoTime;
+use crate::machines::replication::types::{LogState, logs_of};
 use crate::wire::internal::ReplicaLog;
 
 pub(super) const B: FollowerIdx = FollowerIdx(0);
@@ -190,9 +190,10 @@ impl Lead {
             end: Offset(end),
             bytes: (end - from.0) * 100,
         };
-        assert!(self
-            .leader
-            .on_fetched(follower, MAIN, asked.id, fetched, self.now));
+        assert!(
+            self.leader
+                .on_fetched(follower, MAIN, asked.id, fetched, self.now)
+        );
         asked.id
     }
 

@@ -46,9 +46,11 @@ fn one_fetch_of_a_cursor_at_a_time() {
         end: Offset(50),
         bytes: 1,
     };
-    assert!(!lead
-        .leader
-        .on_fetched(B, MAIN, AskId(99), fetched, lead.now));
+    assert!(
+        !lead
+            .leader
+            .on_fetched(B, MAIN, AskId(99), fetched, lead.now)
+    );
     assert!(lead.leader.on_fetched(B, MAIN, asked.id, fetched, lead.now));
     assert!(
         !lead.leader.on_fetched(B, MAIN, asked.id, fetched, lead.now),
@@ -117,9 +119,11 @@ fn a_read_that_fails_here_waits_and_is_repeated() {
     let mut lead = Lead::caught_up(10);
     lead.append(50);
     let asked = lead.ask_main(B).unwrap();
-    assert!(!lead
-        .leader
-        .on_fetched(B, MAIN, asked.id, Fetched::Failed, lead.now));
+    assert!(
+        !lead
+            .leader
+            .on_fetched(B, MAIN, asked.id, Fetched::Failed, lead.now)
+    );
     assert_eq!(
         lead.cursor(B).phase(),
         CursorPhase::Paused(PauseCause::OwnRead)
@@ -135,9 +139,11 @@ fn records_trimmed_under_a_cursor_lead_to_a_bootstrap() {
     lead.answer_probe(B, ok(10));
     let asked = lead.ask_main(B).unwrap();
     lead.leader.on_log(MAIN, 60, 100);
-    assert!(!lead
-        .leader
-        .on_fetched(B, MAIN, asked.id, Fetched::Trimmed, lead.now));
+    assert!(
+        !lead
+            .leader
+            .on_fetched(B, MAIN, asked.id, Fetched::Trimmed, lead.now)
+    );
     let asked = lead.ask_main(B).unwrap();
     assert_eq!(asked.ask, Ask::Bootstrap { base: Offset(60) });
 }

@@ -6,7 +6,7 @@ use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
 use storage_uring::ReadBatch;
 
-use super::in_sync::{Rig, LETTERS};
+use super::in_sync::{LETTERS, Rig};
 use super::*;
 use crate::machines::replication::types::{ReplicaStatus, ReplicateBody};
 use crate::machines::stream::marks_of;

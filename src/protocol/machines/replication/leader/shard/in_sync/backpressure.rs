@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use super::super::{FollowerIdx, ReportGate, ShardLeader};
 use super::lag_limit::{LagLimit, Position};
-use super::progress::{Offsets, NEAR};
+use super::progress::{NEAR, Offsets};
 use super::{Follower, InSync};
 use crate::catalog::etcd::planned::PlannedChange;
 use crate::ids::NodeId;

@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use super::super::{FollowerIdx, ReportGate, ShardLeader};
-use crate::machines::replication::leader::status::Heard;
 use crate::machines::MonoTime;
+use crate::machines::replication::leader::status::Heard;
 
 /// Older releases use a lease that is this many times as long as this release's.
 const OLDER_LEASES: u32 = 4;

@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use super::super::{ReportGate, ShardLeader, ShippedLog};
-use super::probation::Probation;
 use super::InSync;
+use super::probation::Probation;
 use crate::ids::NodeId;
-use crate::machines::replication::types::is_a_state;
 use crate::machines::MonoTime;
+use crate::machines::replication::types::is_a_state;
 
 /// A follower whose rounds are shorter than this is nearly caught up.
 pub(super) const NEAR: Duration = Duration::from_millis(500);

@@ -9,9 +9,9 @@ use std::time::Duration;
 use super::super::{ReportGate, ShardLeader, ShardSpec};
 use super::{Follower, FollowerFacts, InSync, InSyncSpec};
 use crate::ids::NodeId;
+use crate::machines::MonoTime;
 use crate::machines::replication::leader::cursor::Want;
 use crate::machines::replication::leader::opening::{LeadRefusal, LogStart};
-use crate::machines::MonoTime;
 
 /// How long the leader of a `quorum` shard waits for a live follower that it needs for a majority. It could commit
 /// nothing without one, and a report that lists none leaves nobody to promote if the leader then fails. The limit is
