@@ -254,10 +254,10 @@ impl Drop for StallMonitor {
     fn drop(&mut self) {
         // Fails only when the thread has ended already.
         let _ = self.stop.try_send(());
-        if let Some(thread) = self.thread.take() {
-            if thread.join().is_err() {
-                tracing::error!("the stall monitor panicked");
-            }
+        if let Some(thread) = self.thread.take()
+            && thread.join().is_err()
+        {
+            tracing::error!("the stall monitor panicked");
         }
     }
 }

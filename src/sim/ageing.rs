@@ -144,7 +144,7 @@ impl Env {
         let (SimLog::Stream, Change::Append { records, .. }) = (key.log, change) else {
             return;
         };
-        let at_us = Some(self.now_us).filter(|_| !self.ageing.processes[&node].is_misled);
+        let at_us = (!self.ageing.processes[&node].is_misled).then_some(self.now_us);
         for record in records {
             let entry = self.ageing.appended_us.entry((key.shard, record.clone()));
             entry.or_insert(at_us);

@@ -233,12 +233,12 @@ impl World {
                 let leaders = self.images(shard, current.leader);
                 let blocks = |node: &&usize| blocks_in_vain(&self.images(shard, **node), &leaders);
                 let mut followers = current.replicas.iter().filter(|it| **it != current.leader);
-                if let Some(&node) = followers.find(blocks) {
-                    if self.incidents.refusals > 20 {
-                        self.delete_replica(shard, node);
-                        self.name_leader(shard, current.leader);
-                        continue;
-                    }
+                if let Some(&node) = followers.find(blocks)
+                    && self.incidents.refusals > 20
+                {
+                    self.delete_replica(shard, node);
+                    self.name_leader(shard, current.leader);
+                    continue;
                 }
                 let rank = |node: &&usize| {
                     let main = &self.images(shard, **node)[0];

@@ -81,11 +81,11 @@ impl SimGate {
     /// Handles the outcome of a report. A report that is not confirmed may still have been stored.
     #[deprecated(since = "0.2.0", note = "simulated leaders send no reports")]
     pub fn on_answer(&self, id: ReportId, is_stored: bool) {
-        if let Self::Engine { desk, .. } = self {
-            if is_stored {
-                let desk = &mut *desk.borrow_mut();
-                desk.perhaps_stored = desk.perhaps_stored.split_off(&id);
-            }
+        if let Self::Engine { desk, .. } = self
+            && is_stored
+        {
+            let desk = &mut *desk.borrow_mut();
+            desk.perhaps_stored = desk.perhaps_stored.split_off(&id);
         }
     }
 }

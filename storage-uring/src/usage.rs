@@ -578,10 +578,10 @@ impl SegmentTable {
                     .binary_search_by_key(&log, |entry| entry.log)
                     .ok()
             };
-            if let Some(slot) = slot {
-                if !on_entry(&mut segment.logs[slot]) {
-                    return;
-                }
+            if let Some(slot) = slot
+                && !on_entry(&mut segment.logs[slot])
+            {
+                return;
             }
         }
     }

@@ -350,7 +350,7 @@ proptest! {
         for _ in 0..pattern.len().max(1) {
             below = below
                 .iter()
-                .flat_map(|tail: &Vec<u8>| [b'a', b'b'].map(|byte| [&tail[..], &[byte]].concat()))
+                .flat_map(|tail: &Vec<u8>| [b"a", b"b"].map(|byte| [&tail[..], byte].concat()))
                 .collect();
             expected |= below.iter().any(|tail| {
                 naive(pattern.as_bytes(), &[prefix.as_bytes(), tail].concat())

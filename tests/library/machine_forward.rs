@@ -390,11 +390,11 @@ fn check(op: ForwardOp, trace: &Trace) {
             || matches!(result, SendResult::Error(e) if e.code == PeerCode::StorageFailed)
     };
     let first_doubt = trace.sends.iter().position(|(_, _, _, r)| doubtful(r));
-    if let Some(first) = first_doubt {
-        if op.is_write() {
-            assert_eq!(first + 1, trace.sends.len(), "FWD-2: sent again");
-            assert!(trace.times_applied <= 1, "FWD-2: applied twice");
-        }
+    if let Some(first) = first_doubt
+        && op.is_write()
+    {
+        assert_eq!(first + 1, trace.sends.len(), "FWD-2: sent again");
+        assert!(trace.times_applied <= 1, "FWD-2: applied twice");
     }
     match &trace.outcome {
         Outcome::Done { .. } => {}

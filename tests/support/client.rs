@@ -72,6 +72,7 @@ impl Client {
     }
 
     /// Opens a QUIC stream and authenticates with `token` for `tenant`. Any answer but `auth_ok` is the error.
+    #[allow(clippy::result_large_err, reason = "tests match on the refusal")]
     pub async fn stream_of(&self, tenant: &str, token: &str) -> Result<Stream, Answer> {
         let mut stream = self.open().await;
         stream.send(auth(tenant, token)).await;

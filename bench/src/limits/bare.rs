@@ -62,7 +62,7 @@ pub(super) fn cipher(duration: Duration) -> Result<f64> {
     let nonce = || Nonce::assume_unique_for_key([0; 12]);
     let mut batch = vec![0x5a; BATCH_BYTES];
     cpu_s_per_gb(duration, || {
-        for packet in batch.chunks_exact_mut(PACKET_BYTES) {
+        for packet in batch.as_chunks_mut::<PACKET_BYTES>().0 {
             let (body, end) = packet.split_at_mut(PACKET_BYTES - AES_128_GCM.tag_len());
             let tag = key.seal_in_place_separate_tag(nonce(), Aad::empty(), body);
             end.copy_from_slice(tag.map_err(failed)?.as_ref());

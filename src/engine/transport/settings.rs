@@ -94,13 +94,13 @@ impl TransportSettings {
     }
 
     fn config(&self) -> Result<TransportConfig, SetupError> {
-        if let Some(keep_alive) = self.keep_alive {
-            if keep_alive * 2 >= self.idle_timeout {
-                return Err(SetupError::KeepAliveTooLong {
-                    keep_alive,
-                    idle: self.idle_timeout,
-                });
-            }
+        if let Some(keep_alive) = self.keep_alive
+            && keep_alive * 2 >= self.idle_timeout
+        {
+            return Err(SetupError::KeepAliveTooLong {
+                keep_alive,
+                idle: self.idle_timeout,
+            });
         }
         let idle = self
             .idle_timeout

@@ -36,18 +36,18 @@ pub(super) fn plain<T>(
     text: Option<Located<&str>>,
     make: impl Fn(&str) -> Result<T, NameError>,
 ) -> Option<T> {
-    if let Some(found) = &text {
-        if !is_plain(found.value) {
-            faults.at(
-                found.line,
-                format!(
-                    "name {:?} contains '/', '*' or a control character",
-                    found.value
-                ),
-                "remove it: permissions are written tenant/namespace/name with * as wildcard",
-            );
-            return None;
-        }
+    if let Some(found) = &text
+        && !is_plain(found.value)
+    {
+        faults.at(
+            found.line,
+            format!(
+                "name {:?} contains '/', '*' or a control character",
+                found.value
+            ),
+            "remove it: permissions are written tenant/namespace/name with * as wildcard",
+        );
+        return None;
     }
     named(faults, text, make)
 }

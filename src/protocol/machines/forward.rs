@@ -229,11 +229,12 @@ impl Forward {
                 if now > self.deadline {
                     return self.abandon();
                 }
-                if let Some(newer) = current {
-                    if newer.generation > self.target.generation && !self.visited.contains(newer) {
-                        self.target = newer.clone();
-                        self.kind = ForwardKind::Authorized;
-                    }
+                if let Some(newer) = current
+                    && newer.generation > self.target.generation
+                    && !self.visited.contains(newer)
+                {
+                    self.target = newer.clone();
+                    self.kind = ForwardKind::Authorized;
                 }
                 self.send(now)
             }

@@ -183,7 +183,9 @@ impl ClusterPlan {
         )?;
         let ports = free_ports(3 * spec.nodes).map_err(ClusterError::Ports)?;
         let nodes = ports
-            .chunks_exact(3)
+            .as_chunks::<3>()
+            .0
+            .iter()
             .enumerate()
             .map(|(index, ports)| {
                 let site = spec.sites.get(index).map(|site| site.ip);

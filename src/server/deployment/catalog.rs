@@ -72,10 +72,8 @@ fn read(settings: &Settings, trusts_network: bool) -> Result<(View, Vec<String>)
         };
         (error.to_string(), remedy.to_owned())
     };
-    if !trusts_network {
-        if let Some(open) = client.find_open().map_err(unreadable)? {
-            return Err((open.cause(), OpenEtcd::REMEDY.to_owned()));
-        }
+    if !trusts_network && let Some(open) = client.find_open().map_err(unreadable)? {
+        return Err((open.cause(), OpenEtcd::REMEDY.to_owned()));
     }
     let view = client.load().map_err(unreadable)?;
     let members = client.health().into_iter();

@@ -63,14 +63,14 @@ impl ReceiveBuffers {
     /// buffers are lent.
     pub(super) fn take(&mut self, slot: usize, length: usize) -> BytesMut {
         let length = length.min(BATCH_BYTES);
-        if length >= COPY_BELOW_BYTES {
-            if let Some(fresh) = self.fresh() {
-                let mut filled = std::mem::replace(&mut self.slots[slot], fresh);
-                let batch = filled.split_to(length);
-                filled.clear();
-                self.lent.push_back(filled);
-                return batch;
-            }
+        if length >= COPY_BELOW_BYTES
+            && let Some(fresh) = self.fresh()
+        {
+            let mut filled = std::mem::replace(&mut self.slots[slot], fresh);
+            let batch = filled.split_to(length);
+            filled.clear();
+            self.lent.push_back(filled);
+            return batch;
         }
         BytesMut::from(&self.slots[slot][..length])
     }

@@ -121,11 +121,11 @@ impl Conn {
     }
 
     pub(super) fn on_writable(&mut self, stream: StreamId) {
-        if let Some(queue) = self.queues.get_mut(&stream) {
-            if !queue.listed {
-                queue.listed = true;
-                self.to_push.push(stream);
-            }
+        if let Some(queue) = self.queues.get_mut(&stream)
+            && !queue.listed
+        {
+            queue.listed = true;
+            self.to_push.push(stream);
         }
     }
 

@@ -217,10 +217,10 @@ pub fn bind_reuseport(addr: SocketAddr, cores: u16) -> io::Result<Vec<UdpSocket>
         addr = socket.local_addr()?;
         sockets.push(socket);
     }
-    if cores > 1 {
-        if let Err(error) = attach_steering(&sockets[0], cores) {
-            tracing::warn!(%error, "cannot steer datagrams to their core; they are handed over in user space");
-        }
+    if cores > 1
+        && let Err(error) = attach_steering(&sockets[0], cores)
+    {
+        tracing::warn!(%error, "cannot steer datagrams to their core; they are handed over in user space");
     }
     Ok(sockets)
 }

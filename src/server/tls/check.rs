@@ -188,14 +188,14 @@ fn check_leaf(
         );
     }
     let names = dns_names(leaf);
-    if let Some(wanted) = &demands.name {
-        if !names_include(&names, wanted) {
-            report(
-                TlsFaultKind::NameMissing,
-                format!("the certificate has no DNS name {wanted:?}; it has {names:?}"),
-                "issue it with the node id as a subject alternative name of type DNS; the common name does not count, nor does a wildcard",
-            );
-        }
+    if let Some(wanted) = &demands.name
+        && !names_include(&names, wanted)
+    {
+        report(
+            TlsFaultKind::NameMissing,
+            format!("the certificate has no DNS name {wanted:?}; it has {names:?}"),
+            "issue it with the node id as a subject alternative name of type DNS; the common name does not count, nor does a wildcard",
+        );
     }
     if let Ok(Some(usage)) = leaf.extended_key_usage() {
         let usage = usage.value;

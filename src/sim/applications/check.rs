@@ -51,10 +51,9 @@ pub(super) fn stream(
         if let Ask::Batch {
             producer, sequence, ..
         } = operation.ask
+            && sequences.insert(producer, sequence) > Some(sequence)
         {
-            if sequences.insert(producer, sequence) > Some(sequence) {
-                return Err(format!("{id}, {operation:?}, lies behind a later batch"));
-            }
+            return Err(format!("{id}, {operation:?}, lies behind a later batch"));
         }
     }
     let change = |id: usize| match history[id].ask {

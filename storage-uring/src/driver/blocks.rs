@@ -49,7 +49,12 @@ impl CachedBlocks {
     pub(super) fn copy_into(self, buffer: &mut [u8]) -> Range<usize> {
         let gap = self.before.len() * ALIGN..buffer.len() - self.after.len() * ALIGN;
         for (start, blocks) in [(0, self.before), (gap.end, self.after)] {
-            for (target, block) in buffer[start..].chunks_exact_mut(ALIGN).zip(blocks) {
+            for (target, block) in buffer[start..]
+                .as_chunks_mut::<ALIGN>()
+                .0
+                .iter_mut()
+                .zip(blocks)
+            {
                 target.copy_from_slice(&block);
             }
         }
@@ -149,15 +154,15 @@ impl SharedBlocks {
             let (_, wakers) = self.in_flight.swap_remove(at);
             wakers.into_iter().for_each(Waker::wake);
         }
-        for (position, block) in claim.range.step_by(ALIGN).zip(read.chunks_exact(ALIGN)) {
+        for (position, block) in claim.range.step_by(ALIGN).zip(read.as_chunks::<ALIGN>().0) {
             let key = (claim.file, position);
             if unshared.contains(&position) || self.blocks.contains_key(&key) {
                 continue;
             }
-            if self.oldest_first.len() == BLOCKS_MAX {
-                if let Some(oldest) = self.oldest_first.pop_front() {
-                    self.blocks.remove(&oldest);
-                }
+            if self.oldest_first.len() == BLOCKS_MAX
+                && let Some(oldest) = self.oldest_first.pop_front()
+            {
+                self.blocks.remove(&oldest);
             }
             // Copy the block, because a slice would keep the read's whole buffer alive.
             self.blocks.insert(key, Bytes::copy_from_slice(block));

@@ -139,10 +139,10 @@ pub(super) async fn from_disk(
         if result.is_err() && std::mem::take(&mut many_at_once) {
             continue;
         }
-        if let Some(broken) = walk.broken_link() {
-            if relink(shared, log, from, broken).await {
-                continue;
-            }
+        if let Some(broken) = walk.broken_link()
+            && relink(shared, log, from, broken).await
+        {
+            continue;
         }
         shared.core.borrow_mut().on_unreadable(log, &met);
         return result.map(Some);

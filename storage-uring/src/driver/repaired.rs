@@ -41,10 +41,11 @@ impl RepairRecorder {
             recovered.damage.on_whole(self.core);
             self.accept(machine, recovered, scrubber);
         }
-        if self.is_accepted && recovered.damage.were_whole(self.core_count) {
-            if let Some(group) = machine.poll_restated() {
-                scrubber.notify(Notice::Restated(group));
-            }
+        if self.is_accepted
+            && recovered.damage.were_whole(self.core_count)
+            && let Some(group) = machine.poll_restated()
+        {
+            scrubber.notify(Notice::Restated(group));
         }
     }
 

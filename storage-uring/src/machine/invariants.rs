@@ -49,10 +49,11 @@ impl CommitMachine {
             ..
         } = self.logs.get(log);
         // While a damaged log is being emptied, its durable state is still the damaged one.
-        if damage.is_none() && !self.logs.get(log).is_in_flux() {
-            if let Some(violation) = violation(*base, *durable_tail, control, index) {
-                self.halt(log, &violation);
-            }
+        if damage.is_none()
+            && !self.logs.get(log).is_in_flux()
+            && let Some(violation) = violation(*base, *durable_tail, control, index)
+        {
+            self.halt(log, &violation);
         }
         match self.damage(log).is_some_and(|it| it.starts_with(HALTED)) {
             true => Err(AppendError::Damaged),

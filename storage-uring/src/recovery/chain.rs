@@ -265,11 +265,11 @@ pub(crate) fn link(
             chain.skipped.push(segment.seq);
             continue;
         }
-        if wanted.is_some_and(|seq| segment.seq < seq) {
-            if let Some(newer) = chain.live.last_mut() {
-                newer.after_gap = true;
-                newer.missing_before = true;
-            }
+        if wanted.is_some_and(|seq| segment.seq < seq)
+            && let Some(newer) = chain.live.last_mut()
+        {
+            newer.after_gap = true;
+            newer.missing_before = true;
         }
         if chain.live.is_empty() {
             let holds_anything = holds_anything(uuid, core, &mut segment)?;

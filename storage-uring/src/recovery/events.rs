@@ -192,13 +192,14 @@ fn on_records(events: &mut Vec<ScanEvent>, span: &Span, place: Place) {
     if span.prev == Place::PATCH {
         return events.push(ScanEvent::Patch(*span, place));
     }
-    if let Some(ScanEvent::Run(run)) = events.last_mut() {
-        if run.end == span.first_offset && run.changes == span.changes {
-            run.index.on_span(span, place);
-            run.end = span.end_offset();
-            run.generation = run.generation.max(span.generation);
-            return;
-        }
+    if let Some(ScanEvent::Run(run)) = events.last_mut()
+        && run.end == span.first_offset
+        && run.changes == span.changes
+    {
+        run.index.on_span(span, place);
+        run.end = span.end_offset();
+        run.generation = run.generation.max(span.generation);
+        return;
     }
     let mut run = Run {
         first: span.first_offset,

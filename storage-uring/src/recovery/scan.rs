@@ -468,19 +468,20 @@ impl Scanner<'_> {
         }
         let is_linked = link == Some(self.out.end);
         let lost = self.expected.filter(|it| is_linked || *it <= self.vouched);
-        if let Some(first) = first.filter(|first| lost.is_some_and(|lost| *first > lost)) {
-            if !self.segments[at].after_gap && self.segments[at].freed_before.is_none() {
-                // The group numbers jump here because an earlier recovery found groups lost from the core log's end,
-                // and did not reuse their numbers.
-                let reason = "durable groups before this segment are missing";
-                self.report_gap(at, reason, self.epoch);
-                // Keep the previous segment from being freed: a later recovery needs its end to see that only these
-                // groups are missing.
-                if let Some(before) = at.checked_sub(1) {
-                    self.out.uses.mark_damaged(self.segments[before].seq);
-                }
-                self.expected = Some(first);
+        if let Some(first) = first.filter(|first| lost.is_some_and(|lost| *first > lost))
+            && !self.segments[at].after_gap
+            && self.segments[at].freed_before.is_none()
+        {
+            // The group numbers jump here because an earlier recovery found groups lost from the core log's end,
+            // and did not reuse their numbers.
+            let reason = "durable groups before this segment are missing";
+            self.report_gap(at, reason, self.epoch);
+            // Keep the previous segment from being freed: a later recovery needs its end to see that only these
+            // groups are missing.
+            if let Some(before) = at.checked_sub(1) {
+                self.out.uses.mark_damaged(self.segments[before].seq);
             }
+            self.expected = Some(first);
         }
         let segment = &self.segments[at];
         let (missing, freed) = (segment.missing_before, segment.freed_before);
@@ -615,10 +616,11 @@ pub(super) fn note_use(out: &mut CoreScan, extent: &ExtentHeader, seq: u64) {
 }
 
 pub(super) fn note_name(chapters: &mut Chapters, extent: &ExtentHeader, bytes: &[u8]) {
-    if extent.name_len > 0 && !chapters.names.contains_key(&extent.log) {
-        if let Some(name) = extent.name(bytes) {
-            chapters.names.insert(extent.log, name);
-        }
+    if extent.name_len > 0
+        && !chapters.names.contains_key(&extent.log)
+        && let Some(name) = extent.name(bytes)
+    {
+        chapters.names.insert(extent.log, name);
     }
 }
 

@@ -337,12 +337,14 @@ impl Sim {
         }
         while let Some(done) = self.machine.poll_completion() {
             let shard = done.token as u32;
-            if self.keeps_shadows && done.result.is_ok() && !done.range.is_empty() {
-                if let Some(shadow) = self.shadows.get_mut(&shard) {
-                    let acked = shadow.acknowledged;
-                    holds!(26, done.range.start == acked, "{done:?} after {acked}");
-                    shadow.acknowledged = done.range.end;
-                }
+            if self.keeps_shadows
+                && done.result.is_ok()
+                && !done.range.is_empty()
+                && let Some(shadow) = self.shadows.get_mut(&shard)
+            {
+                let acked = shadow.acknowledged;
+                holds!(26, done.range.start == acked, "{done:?} after {acked}");
+                shadow.acknowledged = done.range.end;
             }
             self.completions.push(done);
         }

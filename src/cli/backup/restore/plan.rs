@@ -230,11 +230,12 @@ impl<'a> Restore<'a> {
                 self.plan_tenant(id, backup, &mut plan)?;
             }
         }
-        if let (Some(saved), Some(own)) = (&choice.newest.catalog.cluster, &view.cluster) {
-            if saved.id != own.id && saved.limits != own.limits {
-                let warning = "the saved cluster had other settings; repeat them with `felix-uring cluster set cluster`";
-                plan.findings.warn(warning, json!(saved.limits));
-            }
+        if let (Some(saved), Some(own)) = (&choice.newest.catalog.cluster, &view.cluster)
+            && saved.id != own.id
+            && saved.limits != own.limits
+        {
+            let warning = "the saved cluster had other settings; repeat them with `felix-uring cluster set cluster`";
+            plan.findings.warn(warning, json!(saved.limits));
         }
         Ok(plan)
     }

@@ -74,11 +74,11 @@ impl<H: Host> Stream<'_, H> {
             rows: Vec::new(),
             visits: 0,
         };
-        if let Some(own) = visible_tenant(routes, identity) {
-            if listing.filter.tenant_id.get_or_insert_with(|| own.into()) != own {
-                self.answer(page_of(self.cx, listing, m.request_id));
-                return Ok(());
-            }
+        if let Some(own) = visible_tenant(routes, identity)
+            && listing.filter.tenant_id.get_or_insert_with(|| own.into()) != own
+        {
+            self.answer(page_of(self.cx, listing, m.request_id));
+            return Ok(());
         }
         // A request names a shard. This one starts at that shard's core, and any will do.
         match routes.shards().next() {

@@ -435,13 +435,14 @@ impl Subscriptions {
         let cursor = &mut subscriber.cursor;
         let meter = cx.meters.by_tenant.get(&subscriber.shard.tenant);
         let limited = meter.filter(|it| it.is_limited()).cloned();
-        if let Some(meter) = limited.as_ref().filter(|_| subscriber.read.is_none()) {
-            if !cursor.is_ending() && !meter.has_credit(Direction::Out, cx.mono) {
-                if self.throttled.insert(token) {
-                    cx.throttle(meter, Direction::Out, Throttled::Subscription(token));
-                }
-                return;
+        if let Some(meter) = limited.as_ref().filter(|_| subscriber.read.is_none())
+            && !cursor.is_ending()
+            && !meter.has_credit(Direction::Out, cx.mono)
+        {
+            if self.throttled.insert(token) {
+                cx.throttle(meter, Direction::Out, Throttled::Subscription(token));
             }
+            return;
         }
         // Small batches keep the waits of a throttled tenant short.
         let limits = cx.limits.subscriptions;

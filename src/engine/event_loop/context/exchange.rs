@@ -63,10 +63,10 @@ impl Exchange {
 
 /// The reply to a request that does not reach its core.
 fn refusal_of(message: &CoreMessage, failure: Failure) -> Reply {
-    if let CoreMessage::Request { request, .. } = message {
-        if let Work::Run(run) = &request.work {
-            return Ok(Response::Run(run.refusal(failure)));
-        }
+    if let CoreMessage::Request { request, .. } = message
+        && let Work::Run(run) = &request.work
+    {
+        return Ok(Response::Run(run.refusal(failure)));
     }
     Err(failure)
 }

@@ -299,10 +299,10 @@ impl Forwards {
             }
         }
         links.write(cx, link, stream, correlation, frame.ok());
-        if let (ForwardWork::Publish(payloads, _), ForwardKind::Authorized) = (&body.work, kind) {
-            if payloads.as_wire().len() <= runs::MAX_ENTRY_BYTES {
-                links.ask_about_runs(cx, link, stream, &body.sender.credential);
-            }
+        if let (ForwardWork::Publish(payloads, _), ForwardKind::Authorized) = (&body.work, kind)
+            && payloads.as_wire().len() <= runs::MAX_ENTRY_BYTES
+        {
+            links.ask_about_runs(cx, link, stream, &body.sender.credential);
         }
     }
 

@@ -462,10 +462,10 @@ impl Links {
     }
 
     pub(super) fn handle_timer(&mut self, cx: &Context<impl Host>, node: &NodeId) {
-        if let Some(link) = self.by_node.get(node).copied().and_then(|id| self.wake(id)) {
-            if link.alarm.take_due(cx.mono) {
-                link.machine.on_time(cx.mono);
-            }
+        if let Some(link) = self.by_node.get(node).copied().and_then(|id| self.wake(id))
+            && link.alarm.take_due(cx.mono)
+        {
+            link.machine.on_time(cx.mono);
         }
     }
 

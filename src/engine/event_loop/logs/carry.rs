@@ -202,10 +202,10 @@ impl Logs {
     pub(crate) fn report_obstacles(&mut self, cx: &Context<impl Host>) {
         let Obstacles { count, first } = std::mem::take(&mut self.obstacles);
         cx.metrics.retention_held_shards.set(count);
-        if let Some((shard, obstacle)) = first {
-            if self.held_warning.is_due(cx.now, WARNING_PERIOD) {
-                tracing::warn!(%shard, shards = count, "retention is held back: {}", obstacle.text());
-            }
+        if let Some((shard, obstacle)) = first
+            && self.held_warning.is_due(cx.now, WARNING_PERIOD)
+        {
+            tracing::warn!(%shard, shards = count, "retention is held back: {}", obstacle.text());
         }
     }
 

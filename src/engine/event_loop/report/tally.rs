@@ -119,11 +119,11 @@ impl<H: Host> EventLoop<H> {
         if let Some(sizes) = tally.sizes.as_mut().filter(|_| bytes > 0) {
             sizes.push((Arc::clone(shard), bytes));
         }
-        if let Some(rows) = &mut tally.logs {
-            if let Some(mut row) = self.describe_log(shard).filter(Value::is_object) {
-                row["stored_bytes"] = bytes.into();
-                rows.push((shard.to_string(), row));
-            }
+        if let Some(rows) = &mut tally.logs
+            && let Some(mut row) = self.describe_log(shard).filter(Value::is_object)
+        {
+            row["stored_bytes"] = bytes.into();
+            rows.push((shard.to_string(), row));
         }
     }
 

@@ -53,10 +53,11 @@ impl Report {
         let is_confirmed = bytes.try_get_u8().ok()? == 1;
         let count = bytes.try_get_u32().ok()? as usize;
         let limit = |word| (word != u64::MAX).then_some(word);
-        let rows = bytes
+        let (rows, _) = bytes
             .get(..count.checked_mul(ROW_BYTES)?)?
-            .chunks_exact(ROW_BYTES);
-        let mut rows = rows.map(|mut row| {
+            .as_chunks::<ROW_BYTES>();
+        let mut rows = rows.iter().map(|row| {
+            let mut row = row.as_slice();
             let (key, bytes, age_us) = (row.get_u64(), limit(row.get_u64()), limit(row.get_u64()));
             (key, Limits { bytes, age_us })
         });

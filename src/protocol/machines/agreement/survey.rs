@@ -144,10 +144,11 @@ impl Survey {
             let is_silent = now.since(peer.heard_at) >= self.grace.max(5 * PERIOD);
             // Retention applies the most generous limit of any broker, so drop a silent peer's stale per-stream limits,
             // which would prevent any limit from being lowered.
-            if let Some(table) = peer.limits.as_mut() {
-                if is_silent && !table.streams.is_empty() {
-                    *table = Arc::new(LimitTable::new(table.defaults, Vec::new()));
-                }
+            if let Some(table) = peer.limits.as_mut()
+                && is_silent
+                && !table.streams.is_empty()
+            {
+                *table = Arc::new(LimitTable::new(table.defaults, Vec::new()));
             }
             settled += usize::from(is_silent || peer.is_older || peer.limits.is_some());
             policy.peers.extend(peer.limits.clone());

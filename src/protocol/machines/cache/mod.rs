@@ -187,10 +187,10 @@ impl CacheRequest {
 
     /// If this is a watch from an offset below `base`, makes it start with a snapshot of the current values instead.
     pub fn limit_to_log(&mut self, base: impl Fn() -> u64) {
-        if let Operation::Watch { start, .. } = &mut self.operation {
-            if matches!(*start, WatchStart::At(offset) if offset < base()) {
-                *start = WatchStart::Retained;
-            }
+        if let Operation::Watch { start, .. } = &mut self.operation
+            && matches!(*start, WatchStart::At(offset) if offset < base())
+        {
+            *start = WatchStart::Retained;
         }
     }
 

@@ -85,10 +85,10 @@ impl Scan {
     /// Adds a cache entry to the snapshot of the prefix that `key` matches, unless it was written after the pass began.
     /// The caller skips expired entries.
     pub(super) fn offer(&mut self, key: &[u8], held @ (_, offset): Held) {
-        if let Some(prefix) = self.prefixes.find(key).filter(|_| offset < self.end) {
-            if prefix.found.len() <= MAX_SNAPSHOT_KEYS {
-                prefix.found.push(Reverse(held));
-            }
+        if let Some(prefix) = self.prefixes.find(key).filter(|_| offset < self.end)
+            && prefix.found.len() <= MAX_SNAPSHOT_KEYS
+        {
+            prefix.found.push(Reverse(held));
         }
     }
 

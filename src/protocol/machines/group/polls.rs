@@ -117,10 +117,10 @@ impl Group {
     pub(super) fn on_poll(&mut self, now: MonoTime, ticket: u64, poll: Poll, probe: Option<Probe>) {
         self.has_members = true;
         self.leaving_since = None;
-        if poll.reclaim {
-            if let Some(member) = &poll.member {
-                self.reclaim(now, member);
-            }
+        if poll.reclaim
+            && let Some(member) = &poll.member
+        {
+            self.reclaim(now, member);
         }
         if poll.max_records == 0 {
             return self.answer(ticket, Ok(GroupReply::Records(Vec::new())));

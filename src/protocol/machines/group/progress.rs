@@ -140,9 +140,11 @@ impl Progress {
 /// The offset and the four bytes of each cell of a stored position.
 fn cells(value: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
     let cells = value.get(POSITION_BYTES..).unwrap_or_default();
-    cells
-        .chunks_exact(CELL_BYTES)
-        .map(|mut cell| (cell.get_u64_le(), cell))
+    let (cells, _) = cells.as_chunks::<CELL_BYTES>();
+    cells.iter().map(|cell| {
+        let mut rest = cell.as_slice();
+        (rest.get_u64_le(), rest)
+    })
 }
 
 /// The numbers in the byte string of a stored position.

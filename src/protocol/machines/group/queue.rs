@@ -139,16 +139,17 @@ impl Group {
         for (old_end, offset) in self.due.clone() {
             let until = now + self.retry_delay(offset);
             let state = self.delivery(offset).map(|delivery| &delivery.state);
-            if let Some(&DeliveryState::Delayed { is_by_stream, .. }) = state {
-                if is_by_stream && until < old_end {
-                    self.set_state(
-                        offset,
-                        DeliveryState::Delayed {
-                            until,
-                            is_by_stream,
-                        },
-                    );
-                }
+            if let Some(&DeliveryState::Delayed { is_by_stream, .. }) = state
+                && is_by_stream
+                && until < old_end
+            {
+                self.set_state(
+                    offset,
+                    DeliveryState::Delayed {
+                        until,
+                        is_by_stream,
+                    },
+                );
             }
         }
     }

@@ -150,10 +150,10 @@ impl Pass {
     /// `failed` has the records that the read, or any other since the last call, has found unreadable.
     pub fn on_read(&mut self, failed: &Offsets) {
         self.confirmed.extend(failed.iter());
-        if let Step::Read(from) = self.step {
-            if failed.contains(from) {
-                self.probe = Some(from);
-            }
+        if let Step::Read(from) = self.step
+            && failed.contains(from)
+        {
+            self.probe = Some(from);
         }
     }
 

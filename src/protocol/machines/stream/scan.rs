@@ -151,11 +151,10 @@ impl Scan {
         let mut range = self.range.take_if(|range| range.next == self.below)?;
         if let (Some(Found::Batch(_, run)), Some(rest)) =
             (range.found.last_mut(), self.unopened.take())
+            && run.end() == rest.first
         {
-            if run.end() == rest.first {
-                run.crc.combine(&rest.crc);
-                (run.count, run.bytes) = (run.count + rest.count, run.bytes + rest.bytes);
-            }
+            run.crc.combine(&rest.crc);
+            (run.count, run.bytes) = (run.count + rest.count, run.bytes + rest.bytes);
         }
         range.found.reverse();
         if let Some(Found::Batch(None, run)) = range.found.last() {

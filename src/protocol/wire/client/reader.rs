@@ -232,12 +232,12 @@ impl FrameReader {
 
     fn take_header(&mut self) -> Option<Result<FrameHeader, HeaderError>> {
         // In place where it can be: a slice costs two atomic operations.
-        if let Some(first) = self.pieces.front_mut().filter(|_| self.partial.is_empty()) {
-            if let Some(header) = first.first_chunk().map(FrameHeader::decode) {
-                first.advance(HEADER_BYTES);
-                self.drop_spent_piece();
-                return Some(header);
-            }
+        if let Some(first) = self.pieces.front_mut().filter(|_| self.partial.is_empty())
+            && let Some(header) = first.first_chunk().map(FrameHeader::decode)
+        {
+            first.advance(HEADER_BYTES);
+            self.drop_spent_piece();
+            return Some(header);
         }
         let bytes = self.take(HEADER_BYTES)?;
         bytes.first_chunk().map(FrameHeader::decode)

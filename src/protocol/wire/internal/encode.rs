@@ -127,9 +127,7 @@ fn fixed_frame<const WORDS: usize, const FRAME: usize>(
         length_bytes: 8 * WORDS as u32,
     };
     frame[..HEADER_BYTES].copy_from_slice(&header.to_bytes());
-    for (place, word) in frame[HEADER_BYTES..].chunks_exact_mut(8).zip(words) {
-        place.copy_from_slice(&word.to_be_bytes());
-    }
+    frame[HEADER_BYTES..].copy_from_slice(words.map(u64::to_be_bytes).as_flattened());
     frame
 }
 

@@ -155,7 +155,7 @@ impl HandlePublishWriter {
         let handle = self.handles.handle_of(credential);
         match &mut self.run {
             Some(run) if run.handle == handle.index && !handle.is_new => run.count += 1,
-            _ => self.begin_run(handle.index, Some(credential).filter(|_| handle.is_new)),
+            _ => self.begin_run(handle.index, handle.is_new.then_some(credential)),
         }
         self.frame.extend_from_slice(&correlation.0.to_be_bytes());
         put_publish(shard, generation, payloads, &mut self.frame);

@@ -60,14 +60,14 @@ impl<'a> Mark<'a> {
     #[inline(always)]
     pub(crate) fn take(bytes: &mut &'a [u8]) -> Result<Self, BodyError> {
         // Nearly all records are plain and have a publisher.
-        if let [HAS_PUBLISHER, len, rest @ ..] = *bytes {
-            if let Some((publisher, rest)) = rest.split_at_checked(usize::from(*len)) {
-                *bytes = rest;
-                return Ok(Self {
-                    role: RecordRole::Plain,
-                    publisher: Some(publisher),
-                });
-            }
+        if let [HAS_PUBLISHER, len, rest @ ..] = *bytes
+            && let Some((publisher, rest)) = rest.split_at_checked(usize::from(*len))
+        {
+            *bytes = rest;
+            return Ok(Self {
+                role: RecordRole::Plain,
+                publisher: Some(publisher),
+            });
         }
         Self::take_any(bytes)
     }

@@ -258,7 +258,7 @@ pub fn run_frame(
     sections: &[OutgoingSection],
 ) -> Result<Bytes, EncodeError> {
     let handle = handles.handle_of(credential);
-    let unsent = Some(credential).filter(|_| handle.is_new);
+    let unsent = handle.is_new.then_some(credential);
     let likely_bytes = FIXED_HEAD_BYTES
         + tenant.len()
         + unsent.map_or(0, |credential| credential.as_wire().len())

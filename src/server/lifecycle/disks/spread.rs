@@ -133,13 +133,13 @@ impl Disks {
 
     pub fn spread(mut self) -> Result<()> {
         let targets = self.record.placement(0, true);
-        if !self.record.is_spreading {
-            if let Some(stray) = self.strays().first() {
-                return refuse(format!(
-                    "{} is not where that core's log is kept; move it away",
-                    stray.display()
-                ));
-            }
+        if !self.record.is_spreading
+            && let Some(stray) = self.strays().first()
+        {
+            return refuse(format!(
+                "{} is not where that core's log is kept; move it away",
+                stray.display()
+            ));
         }
         if self.missing.contains_key(&self.record.main) {
             self.replace_main()?;

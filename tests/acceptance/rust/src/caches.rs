@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use anyhow::{bail, Context, Result};
+use anyhow::{Context, Result, bail};
 use felix_client::CacheCondition::{Absent, Version};
 use felix_client::CacheWatchFilter::{Key, Prefix};
 use felix_client::{

@@ -1,11 +1,11 @@
 //! Tests that subscriptions which were closed on a quiet stream make room, and that open ones are none the worse.
 
-use anyhow::{bail, Context, Result};
+use anyhow::{Context, Result, bail};
 use felix_client::AckMode::PerMessage;
 use felix_client::CacheWatchFilter::Key;
 use felix_client::{CacheWatchItem, ShardKind};
 
-use crate::{Site, NAMESPACE, TENANT};
+use crate::{NAMESPACE, Site, TENANT};
 
 /// More than the event streams that the client grants.
 const CLOSED: usize = 1100;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use felix_client::{RefreshingToken, Seed, ShardKind, SubscriptionFilter, TokenProvider};
 
-use crate::{text, Client, ClusterClient, Site, PRINCIPAL, SERVER, TENANT, WIDE};
+use crate::{Client, ClusterClient, PRINCIPAL, SERVER, Site, TENANT, WIDE, text};
 
 pub async fn run(site: &Site) -> Result<()> {
     let (seed, token) = (site.seed, text(&site.facts["token"]));

@@ -4,11 +4,11 @@
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{ensure, Context, Result};
+use anyhow::{Context, Result, ensure};
 use felix_client::CacheCondition::{Absent, Version};
 use felix_client::{CacheWatchFilter, CacheWatchItem, ShardKind};
 
-use crate::{soon, text, Site, NAMESPACE, TENANT};
+use crate::{NAMESPACE, Site, TENANT, soon, text};
 
 const BATCHES: u32 = 20_000;
 

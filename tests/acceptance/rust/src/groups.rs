@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use felix_client::StartPosition::{Earliest, Latest, Offset};
 use felix_client::{AckMode, GroupMember, GroupPollOptions, ShardKind};
 
-use crate::{records, Site, PRINCIPAL, WIDE};
+use crate::{PRINCIPAL, Site, WIDE, records};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const MOMENT: Duration = Duration::from_millis(20);

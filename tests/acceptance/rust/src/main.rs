@@ -32,9 +32,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
-use felix_client::{quic_client_config, root_store_from_pem_file, ClientConfig, ShardKind};
 #[cfg(not(feature = "preview"))]
 use felix_client::{Client, ClusterClient};
+use felix_client::{ClientConfig, ShardKind, quic_client_config, root_store_from_pem_file};
 #[cfg(feature = "preview")]
 use preview::{Client, ClusterClient};
 use serde_json::Value;

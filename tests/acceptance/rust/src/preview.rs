@@ -6,7 +6,7 @@ use felix_client::AckMode::PerMessage;
 use felix_client::{CacheWatchFilter, CacheWatchItem, ShardKind};
 pub use felix_client::{Client as ClusterClient, Connection as Client};
 
-use crate::{Site, NAMESPACE, TENANT};
+use crate::{NAMESPACE, Site, TENANT};
 
 /// Trims on a direct connection and on a cluster client. The other tests need the records, so this one comes last.
 pub async fn trim(site: &Site) -> Result<()> {

@@ -11,7 +11,7 @@ use felix_client::ConditionalWrite::{Refused, Written};
 use felix_client::StartPosition::{Earliest, Offset};
 use felix_client::{CommitOp, IdempotentProducer, PublishRefused, ShardEvent, ShardKind};
 
-use crate::{now_us, records, Client, ClusterClient, Site, NAMESPACE, PRINCIPAL, TENANT, WIDE};
+use crate::{Client, ClusterClient, NAMESPACE, PRINCIPAL, Site, TENANT, WIDE, now_us, records};
 
 const KEY: Bytes = Bytes::from_static(b"key");
 

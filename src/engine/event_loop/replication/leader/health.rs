@@ -32,10 +32,10 @@ impl Leader {
         health.shards_lagging.set(tally.lagging);
         health.shards_without_quorum.set(tally.without_quorum);
         health.shards_slowed.set(tally.slowed);
-        if let Some((shard, follower)) = &tally.first_slowed {
-            if self.slowed_line.is_due(cx.now, SLOWED_LINE_PERIOD) {
-                tracing::warn!(shards = tally.slowed, %shard, %follower, "writers are slowed until a follower that a stop, a drain or a move needs has caught up");
-            }
+        if let Some((shard, follower)) = &tally.first_slowed
+            && self.slowed_line.is_due(cx.now, SLOWED_LINE_PERIOD)
+        {
+            tracing::warn!(shards = tally.slowed, %shard, %follower, "writers are slowed until a follower that a stop, a drain or a move needs has caught up");
         }
     }
 }

@@ -33,10 +33,11 @@ impl Balancer<'_> {
     pub(in crate::catalog::etcd) fn return_to_preferred(&mut self, stream: &mut Stream) {
         for at in 0..stream.shards.len() {
             let shard = &stream.shards[at];
-            if let (Some(&from), Some(&to)) = (shard.replicas.first(), shard.relievers.first()) {
-                if from != to && self.overload_of_hand_over(from, to) <= 0 {
-                    self.exchange(stream, at, from, to);
-                }
+            if let (Some(&from), Some(&to)) = (shard.replicas.first(), shard.relievers.first())
+                && from != to
+                && self.overload_of_hand_over(from, to) <= 0
+            {
+                self.exchange(stream, at, from, to);
             }
         }
     }

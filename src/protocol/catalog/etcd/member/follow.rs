@@ -388,11 +388,11 @@ mod tests {
                     };
                     let response = answer(ms).map(|revision| Response { revision, body });
                     member.handle_response(Task::Read, response, now);
-                } else if let Output::Request(Task::Lease, _) = output {
-                    if let Some(refusal) = refusal.take() {
-                        member.handle_response(Task::Lease, Err(refusal), now);
-                        assert!(member.trouble().is_some());
-                    }
+                } else if let Output::Request(Task::Lease, _) = output
+                    && let Some(refusal) = refusal.take()
+                {
+                    member.handle_response(Task::Lease, Err(refusal), now);
+                    assert!(member.trouble().is_some());
                 }
             }
         }

@@ -58,10 +58,8 @@ impl SlowLeaders {
                 || count > min_in_sync(state.replicas.len());
             facts.promote(id, state, |node| helps && counts(node) && leads(node))
         };
-        if is_stalled {
-            if let Some(step) = promote_among(&is_quick, &|_| true) {
-                return Some((step, reason));
-            }
+        if is_stalled && let Some(step) = promote_among(&is_quick, &|_| true) {
+            return Some((step, reason));
         }
         let is_untried = |node: &NodeId| !self.timed_out.contains_key(&(id.clone(), node.clone()));
         let step = promote_among(&writes, &is_untried)?;

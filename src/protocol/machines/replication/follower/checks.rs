@@ -116,13 +116,13 @@ impl FollowerLog {
     /// arrived under this generation, and otherwise to the result of `carried_mark`.
     fn make_contact(&mut self, request: &FollowerRequest) {
         let connection = request.connection;
-        if let Some(matched) = &mut self.matched {
-            if matched.generation == request.generation {
-                if matched.connection != Some(connection) {
-                    matched.connection = None;
-                }
-                return;
+        if let Some(matched) = &mut self.matched
+            && matched.generation == request.generation
+        {
+            if matched.connection != Some(connection) {
+                matched.connection = None;
             }
+            return;
         }
         let newest = self.at.history.newest(self.at.tail);
         let generation = request.generation;

@@ -106,10 +106,10 @@ impl Cursor {
         if let Sent::Records { bytes, .. } = sent {
             self.window_bytes -= bytes;
         }
-        if let Sent::Base { base } = sent {
-            if self.base_is_refused(base, answer) {
-                return;
-            }
+        if let Sent::Base { base } = sent
+            && self.base_is_refused(base, answer)
+        {
+            return;
         }
         if self.on_exchange(id, sent, answer, at) {
             return;

@@ -41,10 +41,10 @@ pub fn decode_line(line: &str) -> Value {
         }
         Err(error) => error,
     };
-    if let DecodeError::UnknownKind { kind, correlation } = error {
-        if let Some(kind) = ExtensionKind::from_code(kind) {
-            return extension::decode(kind, correlation, frame.slice(HEADER_BYTES..));
-        }
+    if let DecodeError::UnknownKind { kind, correlation } = error
+        && let Some(kind) = ExtensionKind::from_code(kind)
+    {
+        return extension::decode(kind, correlation, frame.slice(HEADER_BYTES..));
     }
     refused(error, error.to_string())
 }

@@ -52,10 +52,10 @@ impl<G: ReportGate> ShardLeader<G> {
     /// Submits a report that lists the followers that need a rebuild as halted, and so not promotable. A rebuild
     /// discards the follower's log, so it must wait until such a report is stored. The commit offset does not change.
     pub(super) fn unname_the_halted(&mut self) {
-        if self.pending_report.is_none() {
-            if let Submitted::Pending(id) = self.submit(self.mark.get()) {
-                self.pending_report = Some((id, None));
-            }
+        if self.pending_report.is_none()
+            && let Submitted::Pending(id) = self.submit(self.mark.get())
+        {
+            self.pending_report = Some((id, None));
         }
     }
 

@@ -234,10 +234,11 @@ impl<G: ReportGate> ShardLeader<G> {
             if set.must_report {
                 set.report(&self.spec.followers);
             }
-            if self.is_open() && !set.is_held {
-                if let Some(commit) = set.commit(self.offsets(|log| log.synced)) {
-                    self.release_on(commit, set.minimum);
-                }
+            if self.is_open()
+                && !set.is_held
+                && let Some(commit) = set.commit(self.offsets(|log| log.synced))
+            {
+                self.release_on(commit, set.minimum);
             }
         }
         // Propose to step down if a follower has records that this leader lacks, or this broker's storage is faulty.
