@@ -475,6 +475,11 @@ impl Group {
         } = active;
         // Drop the records that were acked, trimmed or skipped by a seek during the read.
         records.retain(|record| self.is_taken(record.offset));
+        // Redriven records are taken first but may have higher offsets than new records, so restore offset order. One
+        // that became due again between two reads was taken twice, and only its later delivery counts.
+        records.reverse();
+        records.sort_by_key(|record| record.offset);
+        records.dedup_by_key(|record| record.offset);
         if is_cancelled {
             for record in records {
                 self.give_back(record.offset);
@@ -498,8 +503,6 @@ impl Group {
                     (record.skipped_before, gap.is_told) = (gap.skipped, true);
                 }
             }
-            // Redriven records are taken first but may have higher offsets than new records, so restore offset order.
-            records.sort_by_key(|record| record.offset);
             self.answer(poll.ticket, Ok(GroupReply::Records(records)));
         }
         self.run_polls(now);
