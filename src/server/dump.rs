@@ -54,7 +54,7 @@ fn escaped(text: &str) -> String {
             ' '..='~' | char::REPLACEMENT_CHARACTER => out.push(c),
             '\0'..='\x1f' | '\x7f' => push_control(&mut out, c),
             _ if at == 0 => out.extend(c.escape_debug()),
-            _ if c.is_alphanumeric() => out.push(c),
+            _ if c.escape_debug().len() == 1 => out.push(c),
             _ => push_escaped_behind_another(&mut out, c),
         }
     }
