@@ -234,6 +234,17 @@ mod tests {
     }
 
     #[test]
+    fn a_time_may_lack_its_seconds() {
+        let revoked = |time| {
+            parse(&format!(
+                "revoked = [{{ sub = 'a', issued_before = {time} }}]"
+            ))
+        };
+        let full = revoked("2026-01-31T12:34:00+02:00").unwrap();
+        assert_eq!(revoked("2026-01-31T12:34+02:00"), Ok(full));
+    }
+
+    #[test]
     fn a_policy_survives_an_import_and_an_export() {
         let catalog = parse(WHOLE).unwrap();
         let mut view = View::default();

@@ -178,7 +178,13 @@ impl<'t, 'i> Section<'t, 'i> {
             return None;
         };
         let text = match found.get_ref() {
-            DeValue::Datetime(time) => time.to_string(),
+            &DeValue::Datetime(mut moment) => {
+                // TOML may leave out the seconds, but RFC 3339 may not.
+                if let Some(time) = &mut moment.time {
+                    time.second.get_or_insert(0);
+                }
+                moment.to_string()
+            }
             DeValue::String(text) => text.to_string(),
             DeValue::Integer(number) => number.to_string(),
             other => other.type_str().to_owned(),
