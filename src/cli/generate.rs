@@ -46,7 +46,50 @@ fn write_files(share: &Path, program: Command) -> std::io::Result<()> {
         // In memory first: the generator panics when a write fails.
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut program.clone(), name, &mut script);
+        // clap_complete's script for bash spells a program's hyphen in two ways, and then matches no subcommand.
+        let [wrong, right] = ["__subcmd__", "__"].map(|hyphen| name.replace('-', hyphen));
+        let script = String::from_utf8_lossy(&script).replace(&wrong, &right);
         std::fs::write(created(dir)?.join(file), script)?;
     }
     clap_mangen::generate_to(program, created("man/man1")?)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Arg;
+
+    use super::*;
+
+    fn generated() -> tempfile::TempDir {
+        let token = Arg::new("token")
+            .long("token")
+            .env("SECRET")
+            .help("A token");
+        let program = Command::new("two-words").subcommand(Command::new("dead-letters").arg(token));
+        let share = tempfile::tempdir().unwrap();
+        write_files(share.path(), program).unwrap();
+        share
+    }
+
+    #[test]
+    fn a_man_page_names_the_variable_of_a_flag() {
+        let share = generated();
+        let page = share.path().join("man/man1/two-words-dead-letters.1");
+        assert!(std::fs::read_to_string(page).unwrap().contains("SECRET"));
+    }
+
+    #[test]
+    fn bash_completes_the_flags_of_a_subcommand() {
+        let share = generated();
+        let script = "source bash-completion/completions/two-words
+            COMP_WORDS=(two-words dead-letters --to) COMP_CWORD=2
+            _two__words two-words --to dead-letters
+            echo ${COMPREPLY[*]}";
+        let mut bash = std::process::Command::new("bash");
+        let output = bash.args(["-c", script]).current_dir(&share).output();
+        assert_eq!(
+            String::from_utf8_lossy(&output.unwrap().stdout),
+            "--token\n"
+        );
+    }
 }
