@@ -141,9 +141,11 @@ class Service:
         self.exchanges += 1
 
     def expect(self, reader, payloads):
-        deadline = time.monotonic() + LONGEST_OUTAGE_S
+        deadline, timeout = time.monotonic() + LONGEST_OUTAGE_S, 0.002
         while reader.error is None and not set(payloads) <= set(reader.seen) and time.monotonic() < deadline:
-            reader.read(timeout=0.002)
+            reader.read(timeout)
+            # A watch follows a moved shard only within one call, so the timeout has to grow until that fits.
+            timeout *= 2
         # A write whose outcome was unknown may show up too.
         if reader.error or [payload for payload in reader.seen if payload in payloads] != payloads:
             got = f"{len(reader.seen)} events for {len(payloads)}, error {reader.error}"
