@@ -112,7 +112,8 @@ impl Keeping {
         health.queue_backlog_percent.set(percent);
     }
 
-    fn backlog_bytes(&self, cx: &Context<impl Host>, log: LogRef) -> Option<u64> {
+    /// The backlog of a led stream that has a limit, once its groups have been read.
+    pub(super) fn backlog_bytes(&self, cx: &Context<impl Host>, log: LogRef) -> Option<u64> {
         cx.backlog_bytes(log, self.by_log.get(&log)?.first.offset)
     }
 }
