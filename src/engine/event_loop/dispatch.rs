@@ -206,11 +206,17 @@ impl<H: Host> EventLoop<H> {
         let logs = &mut self.logs;
         let caches = &mut self.caches;
         let cx = &mut self.leader.with(&mut self.cx);
+        let mut full_backlog = None;
         if request.work.adds_events() {
             match self.groups.check_backlog(cx, caches, &request.shard) {
-                Ok(Backlog::HasRoom) => {}
-                Ok(Backlog::Loading) => return cx.pause_writes(ticket, request),
-                Err(failure) => return cx.reply(ticket, Err(failure)),
+                Backlog::HasRoom => {}
+                Backlog::Loading => return cx.pause_writes(ticket, request),
+                // A producer's batch may be stored already, which only the stream's index can tell.
+                Backlog::Full(full) if request.work.is_sequenced() => full_backlog = Some(full),
+                Backlog::Full(full) => {
+                    let failure = cx.refuse_for_backlog(&request.shard, full);
+                    return cx.reply(ticket, Err(failure));
+                }
             }
         }
         let shard = request.shard;
@@ -237,6 +243,7 @@ impl<H: Host> EventLoop<H> {
                     op,
                     grant,
                     since: cx.now,
+                    full_backlog,
                 };
                 return logs.handle_stream_request(cx, request);
             }
@@ -455,6 +462,7 @@ impl<H: Host> EventLoop<H> {
                         self.groups.retry_waiting(cx, &mut self.caches);
                     }
                 }
+                Reader::Backlog { log } => cx.handle_backlog_read(log, read),
                 Reader::GroupAge { log, offset } => {
                     self.groups.ages.handle_read(cx, log, offset, read)
                 }

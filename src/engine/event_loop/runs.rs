@@ -109,12 +109,12 @@ impl<H: Host> EventLoop<H> {
             publishers,
         } = entry;
         let appended = match self.groups.check_backlog(cx, &mut self.caches, shard) {
-            Ok(Backlog::HasRoom) => {
+            Backlog::HasRoom => {
                 self.logs
                     .handle_append(cx, ticket, shard, *generation, payloads, publishers)
             }
-            Ok(Backlog::Loading) => return cx.pause_writes(ticket, request_for(entry, of_run)),
-            Err(failure) => Err(failure),
+            Backlog::Loading => return cx.pause_writes(ticket, request_for(entry, of_run)),
+            Backlog::Full(full) => Err(cx.refuse_for_backlog(shard, full)),
         };
         if let Err(failure) = appended {
             cx.reply(ticket, Err(failure));

@@ -14,6 +14,7 @@
 //! * [`client_code`], [`client_session`]: client errors, connections and streams.
 //! * [`subscription`]: a subscriber's position.
 //! * [`cache`], [`group`], `stream`: the state of caches, consumer groups, producers and commits.
+//! * `keep`: what a work queue keeps for its groups, and when its backlog is full.
 //! * `agreement`: the time and retention limits that brokers agree on.
 //! * `quota`, `shares`, `scheduler`: tenants' quotas, and their shares of a core's limits and of its time.
 //! * `stop`: how long a stopping core goes on answering.
@@ -34,6 +35,8 @@ pub mod forward;
 pub mod forward_order;
 pub mod group;
 pub mod handshake;
+#[doc(hidden)]
+pub mod keep;
 pub mod outcome;
 pub mod ownership;
 pub mod peer;

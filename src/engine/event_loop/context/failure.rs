@@ -6,6 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::machines::cache::CacheFailure;
+use felix_uring_protocol::machines::keep::{Cause, Unfinished};
 use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::wire::client::{ErrorCode, Refusal};
 
@@ -56,11 +57,12 @@ pub struct FullBacklog {
     shard: u32,
     /// The group's first unfinished record.
     offset: u64,
-    is_dead_letter: bool,
+    cause: Cause,
 }
 
 impl FullBacklog {
-    pub(crate) fn new(group: &str, shard: u32, offset: u64, is_dead_letter: bool) -> Self {
+    pub(crate) fn new(shard: u32, first: &Unfinished) -> Self {
+        let group = &*first.group;
         // A failure is copied and crosses cores, so it cannot own the name. Only the catalog names these groups.
         static NAMES: Mutex<BTreeSet<&'static String>> = Mutex::new(BTreeSet::new());
         let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
@@ -71,8 +73,8 @@ impl FullBacklog {
         Self {
             group,
             shard,
-            offset,
-            is_dead_letter,
+            offset: first.offset,
+            cause: first.cause,
         }
     }
 }
@@ -83,22 +85,26 @@ impl fmt::Display for FullBacklog {
             group,
             shard,
             offset,
-            ..
+            cause,
         } = self;
         write!(
             f,
             "the backlog of shard {shard} has reached max-backlog-bytes, because "
         )?;
-        if self.is_dead_letter {
-            write!(
+        write!(f, "the group {group:?} ")?;
+        match cause {
+            Cause::NeverPolled | Cause::NotAcked => write!(
                 f,
-                "the group {group:?} has a dead letter at offset {offset}; redrive or discard it, or raise the limit"
-            )
-        } else {
-            write!(
+                "has not finished offset {offset}; start or add workers that poll every shard, raise the limit, or remove the group from keep-for"
+            ),
+            Cause::AwaitsRetry => write!(
                 f,
-                "the group {group:?} has not finished offset {offset}; start or add workers that poll every shard, raise the limit, or remove the group from keep-for"
-            )
+                "waits to retry offset {offset}; shorten the retry delays, discard the record, or raise the limit"
+            ),
+            Cause::DeadLetter => write!(
+                f,
+                "has a dead letter at offset {offset}; redrive or discard it, or raise the limit"
+            ),
         }
     }
 }

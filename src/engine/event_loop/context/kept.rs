@@ -1,40 +1,42 @@
-//! The records that the streams led here keep for their `keep_for` groups, as far as retention and appends must know of
-//! them. `groups/keep.rs` decides.
+//! The [`Keeper`] of each led stream with `keep_for`, as far as retention and appends use it. `groups/keep.rs` gives it
+//! the positions of the groups.
 //!
 //! Invariant INV-13: a leader's retention deletes no record from [`Context::kept_from`] on. That is the start of the log
 //! until the positions of the groups are known. Followers delete only what their leader has (INV-10).
 
-use std::ops::Range;
+use std::time::Duration;
 
 use felix_uring_protocol::catalog::NameMap;
-use felix_uring_protocol::catalog::queue::{QueueSettings, queue_of};
+use felix_uring_protocol::catalog::queue::{QueueSettings, queue_of, removed_groups};
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::group::backlog::BacklogMeter;
+use felix_uring_protocol::machines::keep::{Admission, Keeper, READ_BYTES};
 use storage_uring::LogRef;
 
-use super::Context;
+use super::{Context, Failure, FullBacklog, ReadResult, Reader};
 use crate::event_loop::host::{Host, Storage};
+use crate::throttle::Throttle;
+
+/// How often a core says that it refuses publishes.
+const WARNING_PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
-pub(super) struct Kept {
-    from: NameMap<LogRef, u64>,
-    meters: NameMap<LogRef, BacklogMeter>,
+pub(super) struct Keepers {
+    by_log: NameMap<LogRef, Keeper>,
+    warning: Throttle,
 }
 
-impl Kept {
+impl Keepers {
     #[inline]
     pub(super) fn on_appended<'a>(
         &mut self,
         log: LogRef,
-        offsets: &Range<u64>,
+        first_offset: u64,
         records: impl Iterator<Item = &'a [u8]>,
     ) {
-        if self.meters.is_empty() {
-            return;
-        }
-        if let Some(meter) = self.meters.get_mut(&log) {
-            let bytes = records.map(|record| record.len() as u64).sum();
-            meter.on_appended(offsets.clone(), bytes);
+        if !self.by_log.is_empty()
+            && let Some(keeper) = self.by_log.get_mut(&log)
+        {
+            keeper.on_appended(first_offset, records.map(<[u8]>::len));
         }
     }
 }
@@ -45,13 +47,72 @@ impl<H: Host> Context<H> {
         queue_of(self.routes.catalog(), shard)
     }
 
+    #[inline]
+    pub(crate) fn keeper(&self, log: LogRef) -> Option<&Keeper> {
+        self.keepers.by_log.get(&log)
+    }
+
+    pub(crate) fn has_keepers(&self) -> bool {
+        !self.keepers.by_log.is_empty()
+    }
+
+    /// Gives an input to the keeper of a led stream with `keep_for`; `None` for any other log.
+    pub(crate) fn drive_keeper<T>(
+        &mut self,
+        log: LogRef,
+        input: impl FnOnce(&mut Keeper) -> T,
+    ) -> Option<T> {
+        if self.keeper(log).is_none() {
+            self.configure_keeper(log);
+        }
+        let keeper = self.keepers.by_log.get_mut(&log)?;
+        let before = keeper.hold();
+        let output = input(keeper);
+        // A higher hold applies with the next `hold_retention`, which each sweep calls.
+        if keeper.hold() < before {
+            self.storage.hold_retention(log, 0);
+        }
+        Some(output)
+    }
+
+    /// Call it after each catalog.
+    pub(crate) fn configure_keepers(&mut self) {
+        for log in Vec::from_iter(self.keepers.by_log.keys().copied()) {
+            self.configure_keeper(log);
+        }
+    }
+
+    fn configure_keeper(&mut self, log: LogRef) {
+        let catalog = self.routes.catalog();
+        let route = self
+            .shard_of(log)
+            .and_then(|shard| self.routes.shard(shard));
+        let led = route.filter(|route| self.is_leader(&route.shard_id));
+        let Some(route) =
+            led.filter(|route| !queue_of(catalog, &route.shard_id).keep_for.is_empty())
+        else {
+            self.keepers.by_log.remove(&log);
+            return;
+        };
+        let keeper = self.keepers.by_log.entry(log).or_default();
+        keeper.configure(
+            route.generation,
+            queue_of(catalog, &route.shard_id),
+            removed_groups(catalog, &route.shard_id),
+            self.storage.tail(log),
+        );
+        if keeper.hold() == 0 {
+            self.storage.hold_retention(log, 0);
+        }
+    }
+
     /// The first offset that a led stream keeps for its groups; `u64::MAX` if it names none.
     pub(crate) fn kept_from(&self, log: LogRef) -> u64 {
         let settings = self.shard_of(log).map(|shard| self.queue_settings(shard));
         if settings.is_none_or(|settings| settings.keep_for.is_empty()) {
             return u64::MAX;
         }
-        self.kept.from.get(&log).copied().unwrap_or(0)
+        self.keeper(log).map_or(0, Keeper::hold)
     }
 
     /// Holds the retention of a led stream at `state_from`, or earlier if its groups need that.
@@ -60,42 +121,57 @@ impl<H: Host> Context<H> {
             .hold_retention(log, state_from.min(self.kept_from(log)));
     }
 
-    /// A lower offset applies at once, and a higher one with the next [`Self::hold_retention`], which each sweep calls.
-    pub(crate) fn keep_from(&mut self, log: LogRef, offset: u64) {
-        let before = self.kept.from.insert(log, offset);
-        if before.is_some_and(|before| offset < before) {
-            self.storage.hold_retention(log, 0);
+    pub(crate) fn backlog_bytes(&self, log: LogRef) -> Option<u64> {
+        self.keeper(log)?.backlog_bytes(self.stored_from(log))
+    }
+
+    pub(crate) fn admit_to_backlog(&self, log: LogRef) -> Admission<'_> {
+        let keeper = self.keeper(log);
+        keeper.map_or(Admission::Take, |keeper| {
+            keeper.admit(self.stored_from(log))
+        })
+    }
+
+    /// Counts a batch that is refused because its shard's backlog is full.
+    pub(crate) fn refuse_for_backlog(&mut self, shard: &ShardId, full: FullBacklog) -> Failure {
+        if self.keepers.warning.is_due(self.now, WARNING_PERIOD) {
+            tracing::warn!(%shard, "publishes are refused: {full}");
+        }
+        let health = self.state.metrics().health(self.index.into());
+        health.queue_refused_batches.inc();
+        Failure::Backlog(full)
+    }
+
+    fn stored_from(&self, log: LogRef) -> impl Fn(u64) -> u64 {
+        move |offset| {
+            let from = offset.max(self.storage.base(log));
+            self.storage.bytes_from(log, from)
         }
     }
 
-    /// Begins to measure the backlog of a led stream, changes its limit, or without a limit ends the measuring.
-    pub(crate) fn measure_backlog(&mut self, log: LogRef, limit_bytes: Option<u64>) {
-        let Some(limit_bytes) = limit_bytes else {
-            self.kept.meters.remove(&log);
+    /// Starts the next read of records whose sizes the keeper needs.
+    pub(crate) fn measure_backlog(&mut self, log: LogRef) {
+        let shard = self.shard_of(log).cloned();
+        let (Some(shard), Some(keeper)) = (shard, self.keepers.by_log.get_mut(&log)) else {
             return;
         };
-        let storage = &self.storage;
-        let meter = self.kept.meters.entry(log).or_insert_with(|| {
-            let offsets = storage.base(log)..storage.tail(log);
-            BacklogMeter::new(limit_bytes, offsets, |from| storage.bytes_from(log, from))
-        });
-        meter.set_limit(limit_bytes);
+        keeper.on_tail(self.storage.tail(log));
+        if let Some(from) = keeper.poll_read(|offset| self.storage.bytes_from(log, offset)) {
+            self.read_disk(&shard, log, from, READ_BYTES, Reader::Backlog { log });
+        }
     }
 
-    /// The bytes of the log from `offset` on, if they are measured.
-    pub(crate) fn backlog_bytes(&self, log: LogRef, offset: u64) -> Option<u64> {
-        Some(self.kept.meters.get(&log)?.bytes_from(offset))
-    }
-
-    /// The stream is led elsewhere, or keeps its records for other groups than before.
-    pub(crate) fn forget_kept(&mut self, log: LogRef) {
-        self.kept.from.remove(&log);
-        self.kept.meters.remove(&log);
-        if self
-            .shard_of(log)
-            .is_some_and(|shard| self.is_leader(shard))
-        {
-            self.storage.hold_retention(log, 0);
+    pub(crate) fn handle_backlog_read(&mut self, log: LogRef, read: ReadResult) {
+        if let Some(keeper) = self.keepers.by_log.get_mut(&log) {
+            let batch = read.as_ref().ok().filter(|batch| !batch.records.is_empty());
+            keeper.on_read(batch.map(|batch| {
+                let sizes = batch.records.iter().map(|record| record.len());
+                (batch.first_offset, sizes)
+            }));
+        }
+        self.measure_backlog(log);
+        if let Some(shard) = self.shard_of(log).cloned() {
+            self.writes.admission.resume(&shard);
         }
     }
 }

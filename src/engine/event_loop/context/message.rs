@@ -205,6 +205,10 @@ impl Work {
         )
     }
 
+    pub(crate) fn is_sequenced(&self) -> bool {
+        matches!(self, Self::Stream(StreamOp::Produce(_), _))
+    }
+
     /// Whether its caller waits only for a limited time, and repeats it after a refusal.
     pub(crate) fn has_timeout(&self) -> bool {
         matches!(

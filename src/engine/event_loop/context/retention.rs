@@ -144,7 +144,13 @@ impl<H: Host> Context<H> {
         }
         let (own, defaults) = (self.declared_limits(shard), self.default_limits());
         let (agreement, now) = (&self.agreed.latest, self.agreed.now);
-        let limits = agreement.limits(self.limits_key(shard), own, defaults, now);
+        let groups = &self.queue_settings(shard).keep_for;
+        let key = self.limits_key(shard);
+        let limits = if !groups.is_empty() && agreement.policy.keeps_for_other_groups(key, groups) {
+            Limits::default()
+        } else {
+            agreement.limits(key, own, defaults, now)
+        };
         let retention = Retention {
             bytes: limits.bytes.unwrap_or(0),
             age_us: limits.age_us.unwrap_or(0),

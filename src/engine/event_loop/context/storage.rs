@@ -99,6 +99,10 @@ pub(crate) enum Reader {
         log: LogRef,
         serial: u64,
     },
+    /// For the sizes of a work queue's unfinished records.
+    Backlog {
+        log: LogRef,
+    },
     /// For the time of a group's oldest unfinished record.
     GroupAge {
         log: LogRef,
@@ -273,7 +277,7 @@ impl<H: Host> Context<H> {
     ) -> Result<Range<u64>, AppendError> {
         let stamp = (generation, self.stamp_us());
         let offsets = self.write_at(log, stamp, records.clone(), labels, writer)?;
-        self.kept.on_appended(log, &offsets, records);
+        self.keepers.on_appended(log, offsets.start, records);
         Ok(offsets)
     }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use felix_uring_protocol::catalog::RouteTable;
 use felix_uring_protocol::ids::{NodeId, ShardKind};
 use felix_uring_protocol::machines::agreement::{
-    Concern, LimitTable, Limits, OBEYS_TRIMS, Report, Survey,
+    Concern, LimitTable, Limits, NAMES_KEPT_GROUPS, OBEYS_TRIMS, Report, Survey, kept_groups_row,
 };
 use felix_uring_protocol::machines::convert::PeerReply;
 use felix_uring_protocol::machines::outcome::SendResult;
@@ -73,14 +73,16 @@ fn own_limits(cx: &Context<impl Host>) -> LimitTable {
         bytes: Some(0),
         age_us: Some(0),
     };
-    let mut rows = vec![OBEYS_TRIMS];
+    let mut rows = vec![OBEYS_TRIMS, NAMES_KEPT_GROUPS];
     for stream in cx.routes.catalog().streams() {
         let first = stream.shard_id(0);
-        if cx.queue_settings(&first).keep_for.is_empty() {
+        let groups = &cx.queue_settings(&first).keep_for;
+        if groups.is_empty() {
             rows.push((key_of_stream(&first), stream.retention.into()));
         } else {
             rows.push((key_of_stream(&first), unlimited));
             rows.push((key_of_queue(&first), stream.retention.into()));
+            rows.push(kept_groups_row(key_of_queue(&first), groups));
         }
     }
     LimitTable::new(cx.default_limits(), rows)

@@ -49,7 +49,7 @@ pub(super) struct Obstacles {
 
 /// Retention or a head trim would delete the records below this offset.
 fn due(cx: &Leading<impl Host>, log: LogRef) -> u64 {
-    let floor = cx.floor(log).map_or(0, |_| cx.oldest(log));
+    let floor = cx.floor(log).map_or(0, |_| cx.oldest_untrimmed(log));
     let expired = cx.storage.retention_due(log);
     expired.min(cx.kept_from(log)).max(floor)
 }

@@ -21,8 +21,8 @@ use storage_uring::{Completion, LogRef, ReadError};
 
 use super::Logs;
 use crate::event_loop::context::{
-    Context, Failure, ReadResult, Reader, Response, StreamOp, StreamReply, StreamWrite, Ticket,
-    Writer,
+    Context, Failure, FullBacklog, ReadResult, Reader, Response, StreamOp, StreamReply,
+    StreamWrite, Ticket, Writer,
 };
 use crate::event_loop::host::{Host, Storage};
 use crate::event_loop::replication::Leading;
@@ -41,6 +41,8 @@ pub(crate) struct StreamRequest {
     pub op: StreamOp,
     pub grant: Arc<Grant>,
     pub since: Instant,
+    /// Why the shard takes no new records of a producer.
+    pub full_backlog: Option<FullBacklog>,
 }
 
 #[derive(Default)]
@@ -221,6 +223,9 @@ impl Indexed {
         else {
             return Ok(false);
         };
+        if let Some(full) = request.full_backlog.filter(|_| plan.resent_batches() == 0) {
+            return Err(cx.refuse_for_backlog(&request.shard, full));
+        }
         cx.metrics.producer_duplicates.add(plan.duplicates() as u64);
         let reply = StreamReply::Produced(plan.outcomes(batches, tail));
         if plan.records == 0 {

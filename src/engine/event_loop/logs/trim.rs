@@ -5,6 +5,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use felix_uring_protocol::machines::keep::Keeper;
 use felix_uring_protocol::machines::stream::{COPY_MARK, HeadTrim, Labels, empty_copy};
 use storage_uring::{ControlEvent, LogRef};
 
@@ -22,15 +23,22 @@ impl<H: Host> Leading<'_, H> {
         (trim.before >= self.storage.base(log)).then_some(trim)
     }
 
-    /// The first offset that readers may see.
+    /// The first offset that readers may see. A work queue also hides the finished records that a follower lacks.
     pub(crate) fn oldest(&self, log: LogRef) -> u64 {
+        let kept = self.keeper(log).map_or(0, Keeper::start);
+        self.oldest_untrimmed(log).max(kept)
+    }
+
+    /// The first offset that neither retention nor a head trim has deleted.
+    pub(super) fn oldest_untrimmed(&self, log: LogRef) -> u64 {
         self.trim_in_force(log)
             .map_or_else(|| self.storage.base(log), |it| it.before)
     }
 
     /// The note of the trim that has put [`Self::oldest`] where it is.
     pub(super) fn trim_note(&self, log: LogRef) -> Option<Bytes> {
-        Some(self.trim_in_force(log)?.note.clone()).filter(|it| !it.is_empty())
+        let trim = self.trim_in_force(log)?;
+        (trim.before == self.oldest(log) && !trim.note.is_empty()).then(|| trim.note.clone())
     }
 
     pub(crate) fn is_floor_in_doubt(&self, log: LogRef) -> bool {
@@ -65,7 +73,7 @@ impl Indexed {
             }
         }
         let is_known = cx.find_floor(log);
-        let (tail, oldest) = (cx.storage.tail(log), cx.oldest(log));
+        let (tail, oldest) = (cx.storage.tail(log), cx.oldest_untrimmed(log));
         let reply = if op.expected.is_some_and(|it| it != tail) {
             StreamReply::Mismatch { tail }
         } else if op.before > tail {
@@ -132,7 +140,7 @@ impl Logs {
                     .by_log
                     .get(&log)
                     .map_or(0, |it| it.carry.hold());
-                below = below.min(cx.oldest(log)).min(hold);
+                below = below.min(cx.oldest_untrimmed(log)).min(hold);
                 if cx.is_floor_in_doubt(log) && cx.lacks_own_record(log) {
                     // Only a record of this generation commits the inherited trim. If refused, the next round repeats it.
                     let copy = empty_copy(cx.storage.tail(log));

@@ -429,9 +429,8 @@ impl Guard {
             }
             if let Some(groups) = known.and_then(|known| known.keep_for.get(&title)) {
                 let first = spec.shard_id(0);
-                let mut queue = queue_of(accepted, &first).clone();
-                queue.keep_for.extend(groups.iter().cloned());
-                catalog.queues.set(&first, queue);
+                let queue = queue_of(accepted, &first).clone();
+                catalog.queues.set_in_force(&first, queue, groups);
             }
             if let Some(limits) = known.and_then(|known| known.retention.get(&title)) {
                 spec.retention.bytes = limits.bytes;

@@ -149,16 +149,40 @@ impl QueueSettings {
 
 /// The settings of the streams that have any, by [`ShardId::stream_digest`], so that a look-up needs no owned name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Queues(NameMap<u64, Vec<(Name, QueueSettings)>>);
+pub(super) struct Queues(NameMap<u64, Vec<Queue>>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Queue {
+    name: Name,
+    settings: QueueSettings,
+    /// The groups of `keep_for` that are there only for their grace period.
+    removed: BTreeSet<String>,
+}
 
 impl Queues {
     /// Replaces the settings of the stream to which `shard` belongs.
     pub(super) fn set(&mut self, shard: &ShardId, settings: QueueSettings) {
+        self.set_in_force(shard, settings, &BTreeSet::new());
+    }
+
+    /// The same for a stream whose records are kept for `kept`, whether or not `settings` still name those groups.
+    pub(super) fn set_in_force(
+        &mut self,
+        shard: &ShardId,
+        mut settings: QueueSettings,
+        kept: &BTreeSet<String>,
+    ) {
+        let removed = kept - &settings.keep_for;
+        settings.keep_for.extend(removed.iter().cloned());
         let digest = shard.stream_digest();
         let mut alike = self.0.remove(&digest).unwrap_or_default();
-        alike.retain(|(name, _)| !is_shard_of(shard, name));
+        alike.retain(|queue| !is_shard_of(shard, &queue.name));
         if !settings.is_default() {
-            alike.push((Name::of(shard), settings));
+            alike.push(Queue {
+                name: Name::of(shard),
+                settings,
+                removed,
+            });
         }
         if !alike.is_empty() {
             self.0.insert(digest, alike);
@@ -166,7 +190,13 @@ impl Queues {
     }
 
     pub(super) fn values(&self) -> impl Iterator<Item = &QueueSettings> {
-        self.0.values().flatten().map(|(_, settings)| settings)
+        self.0.values().flatten().map(|queue| &queue.settings)
+    }
+
+    #[inline]
+    fn get(&self, shard: &ShardId) -> Option<&Queue> {
+        let alike = self.0.get(&shard.stream_digest())?;
+        alike.iter().find(|queue| is_shard_of(shard, &queue.name))
     }
 }
 
@@ -181,11 +211,14 @@ fn is_shard_of(shard: &ShardId, name: &Name) -> bool {
 /// `keep_for` includes the removed groups whose grace period has not ended.
 #[inline]
 pub fn queue_of<'a>(catalog: &'a Catalog, shard: &ShardId) -> &'a QueueSettings {
-    let Some(alike) = catalog.queues.0.get(&shard.stream_digest()) else {
-        return &NO_QUEUE;
-    };
-    let found = alike.iter().find(|(name, _)| is_shard_of(shard, name));
-    found.map_or(&NO_QUEUE, |(_, settings)| settings)
+    let queue = catalog.queues.get(shard);
+    queue.map_or(&NO_QUEUE, |queue| &queue.settings)
+}
+
+/// The groups of the stream's `keep_for` that have been removed, and whose grace period has not ended.
+pub fn removed_groups<'a>(catalog: &'a Catalog, shard: &ShardId) -> &'a BTreeSet<String> {
+    let queue = catalog.queues.get(shard);
+    queue.map_or(&NO_QUEUE.keep_for, |queue| &queue.removed)
 }
 
 /// Whether any stream of the catalog has queue settings.

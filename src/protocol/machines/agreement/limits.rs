@@ -1,5 +1,7 @@
 //! The retention limits that one broker has in force.
 
+use std::collections::BTreeSet;
+
 use crate::catalog::StreamRetention;
 use crate::wire::routing::{FNV_OFFSET, fnv1a};
 
@@ -55,6 +57,19 @@ pub const OBEYS_TRIMS: (u64, Limits) = (
     },
 );
 
+/// A row that says that the broker's table has a [`kept_groups_row`] for each work queue.
+pub const NAMES_KEPT_GROUPS: (u64, Limits) = (2, OBEYS_TRIMS.1);
+
+/// The row that says for which groups a broker keeps the records of the work queue with this key.
+pub fn kept_groups_row(queue: u64, groups: &BTreeSet<String>) -> (u64, Limits) {
+    let mut key = fnv1a(FNV_OFFSET, &queue.to_be_bytes());
+    for group in groups {
+        key = fnv1a(key, &(group.len() as u64).to_be_bytes());
+        key = fnv1a(key, group.as_bytes());
+    }
+    (key, Limits::default())
+}
+
 /// A broker's default retention limits, and the limits that its catalog sets for each stream.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LimitTable {
@@ -86,6 +101,11 @@ impl LimitTable {
     pub fn longest_age_us(&self) -> u64 {
         let ages = self.streams.iter().map(|(_, it)| it.age_us);
         ages.fold(self.defaults.age_us, Option::max).unwrap_or(0)
+    }
+
+    pub(super) fn has_row(&self, key: u64) -> bool {
+        let found = self.streams.binary_search_by_key(&key, |(key, _)| *key);
+        found.is_ok()
     }
 
     /// The table's limits for a stream. If the table lacks the stream, uses `declared`, the limits in this broker's own

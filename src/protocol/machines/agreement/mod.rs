@@ -9,13 +9,14 @@ mod limits;
 mod report;
 mod survey;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::ids::NodeId;
 use crate::machines::MonoTime;
 
 pub use clock::Time;
-pub use limits::{LimitTable, Limits, OBEYS_TRIMS, stream_key};
+pub use limits::{LimitTable, Limits, NAMES_KEPT_GROUPS, OBEYS_TRIMS, kept_groups_row, stream_key};
 pub use report::Report;
 pub use survey::{Concern, Survey};
 
@@ -97,6 +98,15 @@ impl Policy {
             true => of_peers.fold(own.or(defaults), Limits::most_generous),
             false => Limits::default(),
         }
+    }
+
+    /// Whether a peer keeps the records of a work queue for other groups than `groups`. It may know of a group whose grace
+    /// period began before this broker joined, so this broker must delete nothing.
+    pub fn keeps_for_other_groups(&self, queue: u64, groups: &BTreeSet<String>) -> bool {
+        let (own, _) = kept_groups_row(queue, groups);
+        self.peers.iter().any(|peer| {
+            peer.has_row(NAMES_KEPT_GROUPS.0) && peer.has_row(queue) && !peer.has_row(own)
+        })
     }
 
     /// Whether none of a shard's `followers` runs an older release, and those that have answered the survey form, with

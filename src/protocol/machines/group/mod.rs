@@ -24,7 +24,6 @@
 //! * GRP-7: an ordered group has one batch in flight, which begins at its first unfinished record.
 
 mod admin;
-pub mod backlog;
 mod claims;
 pub mod entry;
 mod machine;

@@ -59,6 +59,13 @@ impl Plan {
         self.verdicts.iter().zip(&of.batches).map(outcome).collect()
     }
 
+    /// How many batches precede the first one of which nothing is stored, and that would be appended.
+    pub fn resent_batches(&self) -> usize {
+        let is_new = |verdict: &Verdict| matches!(verdict, Verdict::Append { skip: 0, .. });
+        let first_new = self.verdicts.iter().position(is_new);
+        first_new.unwrap_or(self.verdicts.len())
+    }
+
     pub fn duplicates(&self) -> usize {
         let verdicts = self.verdicts.iter();
         verdicts

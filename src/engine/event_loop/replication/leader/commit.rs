@@ -253,6 +253,12 @@ impl<H: Host> Leading<'_, H> {
         committed.unwrap_or(0)
     }
 
+    /// Whether a follower lacks records that this broker still shows, and a sweep has yet to settle that.
+    pub(crate) fn has_unjudged_start(&self, log: LogRef) -> bool {
+        let led = self.leader.shard_of(log);
+        led.is_some_and(|led| led.start_to_judge(self).is_some())
+    }
+
     /// How far whoever may lead next is known to hold a log; without followers, its durable tail.
     pub(crate) fn replicated_end(&self, log: LogRef) -> u64 {
         let Some(&(id, kind)) = self.leader.by_log.get(&log) else {

@@ -1,14 +1,15 @@
 //! Followers whose log begins later than the leader's.
 //!
 //! That is normal after a change of leader, if the earlier one had trimmed further. But a broker of an older release
-//! trims by its own clock and settings. A follower that lacks a record which the limits still keep is rebuilt, and is
-//! not in sync meanwhile.
+//! trims by its own clock and settings. A follower that lacks a record which the limits or a work queue's groups still
+//! keep is rebuilt, and is not in sync meanwhile.
 
 use std::sync::Arc;
 
+use felix_uring_protocol::machines::keep::Keeper;
 use felix_uring_protocol::machines::stream::Label;
 
-use super::Leader;
+use super::{Leader, LedShard};
 use crate::event_loop::context::{Context, ReadResult, Reader};
 use crate::event_loop::host::{Host, Storage};
 
@@ -21,7 +22,7 @@ impl Leader {
         let Some(led) = self.shards.get(id) else {
             return;
         };
-        let start = led.machine.as_ref().and_then(|it| it.start_to_judge());
+        let start = led.start_to_judge(cx);
         let Some(start) = start.filter(|_| cx.agreed.latest.policy.is_informed) else {
             return;
         };
@@ -40,10 +41,7 @@ impl Leader {
                 let reader = Reader::BeforeStart { led: id, epoch };
                 cx.read_disk(&shard, log, start - 1, 1, reader);
             }
-            (is_allowed, _) => {
-                let now = cx.mono;
-                self.drive(cx, id, |it| it.on_start_judged(start, is_allowed, now));
-            }
+            (is_expired, _) => self.judge_start(cx, id, start, is_expired),
         }
     }
 
@@ -65,9 +63,37 @@ impl Leader {
             return;
         };
         let is_old = label.time_us.saturating_add(age_us) <= cx.agreed.steady_us() + AGE_MARGIN_US;
-        if let Some(machine) = self.machine(id, epoch) {
-            machine.on_start_judged(read.first_offset + 1, is_old, cx.mono);
-            self.carry_out(cx, id);
+        if self.machine(id, epoch).is_some() {
+            self.judge_start(cx, id, read.first_offset + 1, is_old);
         }
+    }
+
+    /// `is_expired` says that the retention limits or a head trim let a replica lack the records below `start`.
+    fn judge_start<H: Host>(&mut self, cx: &mut Context<H>, id: u64, start: u64, is_expired: bool) {
+        let Some(log) = self.shards.get(id).map(LedShard::main_log) else {
+            return;
+        };
+        let is_allowed = if is_expired {
+            let for_groups = cx.drive_keeper(log, |keeper| keeper.on_follower_start(start));
+            let for_groups = for_groups.unwrap_or(Some(true));
+            // A head trim deletes kept records too, and may not be committed yet.
+            for_groups.filter(|is_allowed| *is_allowed || start > cx.newest_floor(log))
+        } else {
+            Some(false)
+        };
+        // Without a decision, the next sweep asks again.
+        if let Some(is_allowed) = is_allowed {
+            let now = cx.mono;
+            self.drive(cx, id, |it| it.on_start_judged(start, is_allowed, now));
+        }
+    }
+}
+
+impl LedShard {
+    pub(super) fn start_to_judge(&self, cx: &Context<impl Host>) -> Option<u64> {
+        let machine = self.machine.as_ref()?;
+        let is_queue = !cx.queue_settings(&self.shard).keep_for.is_empty();
+        let queue_start = is_queue.then(|| cx.keeper(self.main_log()).map_or(0, Keeper::start));
+        machine.start_to_judge(queue_start)
     }
 }

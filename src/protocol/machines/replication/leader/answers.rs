@@ -342,7 +342,7 @@ impl Cursor {
             // The follower refused the rebuild, which was requested only because its base is above the leader's: keep
             // shipping to it.
             PeerCode::LogConflict if is_shippable && start > at.log.base => {
-                (self.halt, self.exchange.allowed_start) = (None, start);
+                (self.halt, self.exchange.insisted_start) = (None, start);
                 self.start_over();
                 at.effects.rebuild = Some(RebuildStep::Refused);
             }

@@ -71,6 +71,10 @@ pub(super) struct Exchange {
     pub owed_base: Option<(u64, u64)>,
     /// The follower's base may exceed the leader's up to this offset without causing a rebuild.
     pub allowed_start: u64,
+    /// The follower has refused to be rebuilt for starting at this offset.
+    pub insisted_start: u64,
+    /// The follower should be rebuilt for starting at this offset, but no majority would remain.
+    pub tolerated_start: u64,
     pub surplus: Surplus,
 }
 

@@ -24,39 +24,51 @@ impl ShippedLog {
         (is_owed && is_free && !cursor.must_offer).then_some(Want::Release { base })
     }
 
-    /// The follower's base, if it is above the leader's and `on_start_judged` has not yet confirmed that retention
-    /// permits trimming that far.
-    fn late_start(&self, cursor: &Cursor) -> Option<u64> {
+    /// The follower's base, if it is above the leader's and above `allowed`.
+    fn late_start(&self, cursor: &Cursor, allowed: u64) -> Option<u64> {
         let exchange = &cursor.exchange;
         let start = exchange.status().filter(|_| !exchange.must_ask)?.base;
-        let is_late = start > self.base.max(exchange.allowed_start) && start <= self.synced;
+        let is_late =
+            start > self.base.max(allowed).max(exchange.insisted_start) && start <= self.synced;
         (self.log == ReplicaLog::Stream && is_late && cursor.counted().is_some()).then_some(start)
     }
 }
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// The lowest follower base above the leader's that has yet to be checked against retention. The driver must decide
-    /// whether the retention limits permit trimming that far, and pass its answer to [`Self::on_start_judged`].
-    pub fn start_to_judge(&self) -> Option<u64> {
+    /// The lowest follower base above the leader's that has yet to be checked. The driver must decide whether a replica
+    /// may lack the records below it, and pass its answer to [`Self::on_start_judged`].
+    ///
+    /// For a work queue, `queue_start` is the first record that its groups can ask for. It replaces the earlier
+    /// answers, because they may date from before the stream had such groups.
+    pub fn start_to_judge(&self, queue_start: Option<u64>) -> Option<u64> {
         let main = self.logs.first().filter(|_| self.is_open())?;
-        let places = (0..main.cursors.len()).filter(|place| self.can_spare(*place));
-        places
-            .filter_map(|it| main.late_start(&main.cursors[it]))
-            .min()
+        let starts = main
+            .cursors
+            .iter()
+            .enumerate()
+            .filter_map(|(place, cursor)| {
+                let exchange = &cursor.exchange;
+                let start =
+                    main.late_start(cursor, queue_start.unwrap_or(exchange.allowed_start))?;
+                (start > exchange.tolerated_start || self.can_spare(place)).then_some(start)
+            });
+        starts.min()
     }
 
-    /// Takes the driver's decision on whether the retention limits allow a replica to lack the records below `start`.
-    /// If not, followers that start there are rebuilt.
+    /// Takes the driver's decision on whether a replica may lack the records below `start`. If not, followers that start
+    /// there are rebuilt.
     pub fn on_start_judged(&mut self, start: u64, is_allowed: bool, now: MonoTime) {
         for place in 0..self.spec.followers.len() {
             let main = &self.logs[0];
-            if main.late_start(&main.cursors[place]) != Some(start) {
+            if main.late_start(&main.cursors[place], 0) != Some(start) {
                 continue;
             }
             if is_allowed {
                 self.logs[0].cursors[place].exchange.allowed_start = start;
             } else if self.can_spare(place) {
                 self.halt_for_rebuild(0, place, now);
+            } else {
+                self.logs[0].cursors[place].exchange.tolerated_start = start;
             }
         }
     }
