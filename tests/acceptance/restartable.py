@@ -49,12 +49,17 @@ class Broker:
         pki = f"pki/{self.node}"
         serve = f"""serve --node-id {self.node} --data-dir {self.node} --spin-us 0
             --client-listen {self.client} --internal-listen {self.ip}:{INTERNAL_PORT} --admin-listen {self.admin}
-            --client-cert {pki}/client-cert.pem --client-key {pki}/client-key.pem --internal-tls-ca pki/ca.pem
-            --internal-tls-cert {pki}/peer-cert.pem --internal-tls-key {pki}/peer-key.pem
+            --client-cert {pki}/client-cert.pem --client-key {pki}/client-key.pem
             --segment-bytes 12MiB --prewritten-segments 1 --reserve-bytes 64MiB
             --suspect-after-ms 10000 --catalog-lease-s 30 --disk-stall-ms 60000"""
         # The last three flags keep a busy host from causing a failover.
-        self.process = self.cluster.spawn(self.node, self.cluster.program, *serve.split(), *self.cluster.flags)
+        flags = *serve.split(), *self.peer_flags(), *self.cluster.flags
+        self.process = self.cluster.spawn(self.node, self.cluster.program, *flags)
+
+    def peer_flags(self):
+        pki = f"pki/{self.node}"
+        files = {"ca": "pki/ca.pem", "cert": f"{pki}/peer-cert.pem", "key": f"{pki}/peer-key.pem"}
+        return [f"--internal-tls-{flag}={file}" for flag, file in files.items()]
 
     def restart(self):
         """Stops the broker in order, starts it, and waits for /caught-up. Returns the seconds of stop and of start."""
@@ -139,6 +144,15 @@ class Cluster:
         addrs = [broker.client for broker in self.brokers[entry:] + self.brokers[:entry]]
         ca_file = str(self.work / "pki/ca.pem")
         return {"addrs": addrs, "tenant_id": "t1", "token": self.token, "server_name": "localhost", "ca_file": ca_file}
+
+    def client_variables(self):
+        """What the shell commands need to reach the brokers."""
+        return {
+            "FELIX_BROKERS": ",".join(broker.client for broker in self.brokers),
+            "FELIX_AUTH_TOKEN": self.token,
+            "FELIX_SERVER_NAME": "localhost",
+            "FELIX_CA_FILE": str(self.work / "pki/ca.pem"),
+        }
 
     def connect(self, entry=0):
         return felix.Client(**self.settings(entry))

@@ -1,5 +1,7 @@
 //! Work queues on running brokers: what retention keeps for a group, the limit of its backlog, and its lag and loss.
 
+mod keeping;
+
 use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
@@ -208,7 +210,7 @@ async fn a_full_backlog_refuses_publishes_until_the_workers_have_made_room() {
     let operator = Operator::of(&brokers);
     operator.change(&format!("move {QUEUE_PATH}/0 --leader {}", node(1)));
     brokers.wait_metric(1, "felix_queue_backlog_percent", 90.0);
-    assert!(fill(&mut forwarded).await.0 <= 2);
+    assert_eq!(fill(&mut forwarded).await.0, 0);
     operator.change(&format!("set {QUEUE_PATH} --max-backlog-bytes 0"));
     forwarded.publish_until_taken(QUEUE).await;
     eventually("the gauge falls", || {
@@ -228,7 +230,6 @@ async fn a_publish_that_waits_for_a_new_leader_is_judged_by_the_backlog() {
     let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
     member.poll(1, 0).await;
     member.ack(0).await.unwrap();
-    // Twice the limit, because a new leader only estimates the backlog.
     let operator = Operator::of(&brokers);
     operator.change(&format!("set {QUEUE_PATH} --max-backlog-bytes 10000"));
     eventually("the limit is lower", || {

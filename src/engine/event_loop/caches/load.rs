@@ -270,7 +270,7 @@ impl Caches {
         for admitted in loading.waiting {
             let ticket = admitted.ticket;
             let serve = |()| self.handle_request(cx, &key, admitted);
-            if let Err(failure) = result.and_then(serve) {
+            if let Err(failure) = result.clone().and_then(serve) {
                 cx.reply(ticket, Err(failure));
             }
         }

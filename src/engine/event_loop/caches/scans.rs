@@ -40,7 +40,7 @@ impl Chores {
     pub(super) fn fail_watches(&mut self, cx: &mut Context<impl Host>, failure: Failure) {
         let scanning = std::mem::take(&mut self.scanning).into_values().flatten();
         for ticket in scanning.chain(self.waiting.drain(..).map(|it| it.1)) {
-            cx.reply(ticket, Err(failure));
+            cx.reply(ticket, Err(failure.clone()));
         }
     }
 

@@ -81,8 +81,8 @@ impl Clients {
         batch: ClientBatch,
         result: Result<StreamReply, Failure>,
     ) {
-        let outcomes = match result {
-            Ok(StreamReply::Produced(outcomes)) => outcomes,
+        let (outcomes, refusal) = match result {
+            Ok(StreamReply::Produced { outcomes, refusal }) => (outcomes, refusal),
             other => {
                 let failure = other.err().unwrap_or(Failure::StorageFailed);
                 return self.handle_failed(cx, &batch, &failure.to_client(true));
@@ -100,9 +100,10 @@ impl Clients {
         cx.metrics.published_records.add(records);
         cx.metrics
             .published_bytes
-            .add(batch.bytes as u64 * count / outcomes.len().max(1) as u64);
+            .add(batch.bytes as u64 * count / batch.count());
         self.respond(cx, batch.origin, batch.bytes, |stream| {
             let mut frames = 0;
+            let refused = batch.publishes().skip(outcomes.len());
             for (publish, outcome) in batch.publishes().zip(outcomes) {
                 match outcome {
                     Ok(offset) => {
@@ -115,6 +116,13 @@ impl Clients {
                 }
             }
             stream.send_acks(frames);
+            if let Some(refusal) = refusal.map(|failure| failure.to_client(true)) {
+                for publish in refused {
+                    count_failed(&stream.cx.metrics, publish.is_acked, &refusal);
+                    let session = &mut stream.state.session;
+                    session.settle(publish.owed, Err(refusal.clone()));
+                }
+            }
         });
     }
 

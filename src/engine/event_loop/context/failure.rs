@@ -1,8 +1,7 @@
 //! Why the engine has not done some work, or does not know its outcome.
 
-use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Arc;
 
 use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::machines::cache::CacheFailure;
@@ -19,7 +18,7 @@ const SHOWN_NAME_BYTES: usize = 128;
 ///
 /// [`CacheFailure`] is public and cannot grow. The machines speak it, and it has the codes and texts that clients and peers
 /// know, so the engine converts at those two edges.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
     /// Ownership or generation changed while the request was in progress.
     Moved,
@@ -47,46 +46,25 @@ pub enum Failure {
     OldFollower,
     /// A refusal that concerns keys and their values, such as a counter's overflow.
     Keyed(CacheFailure),
-    Backlog(FullBacklog),
+    Backlog(Arc<FullBacklog>),
 }
 
 /// The shard keeps as many bytes for a group as `max_backlog_bytes` allows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FullBacklog {
-    group: &'static String,
-    shard: u32,
-    /// The group's first unfinished record.
-    offset: u64,
-    cause: Cause,
-}
-
-impl FullBacklog {
-    pub(crate) fn new(shard: u32, first: &Unfinished) -> Self {
-        let group = &*first.group;
-        // A failure is copied and crosses cores, so it cannot own the name. Only the catalog names these groups.
-        static NAMES: Mutex<BTreeSet<&'static String>> = Mutex::new(BTreeSet::new());
-        let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
-        let shown = group[..group.floor_char_boundary(SHOWN_NAME_BYTES)].to_owned();
-        let known = names.get(&shown).copied();
-        let group = known.unwrap_or_else(|| Box::leak(Box::new(shown)));
-        names.insert(group);
-        Self {
-            group,
-            shard,
-            offset: first.offset,
-            cause: first.cause,
-        }
-    }
+    pub(crate) shard: u32,
+    pub(crate) first: Unfinished,
 }
 
 impl fmt::Display for FullBacklog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
+        let Self { shard, first } = self;
+        let Unfinished {
             group,
-            shard,
             offset,
             cause,
-        } = self;
+        } = first;
+        let group = &group[..group.floor_char_boundary(SHOWN_NAME_BYTES)];
         write!(
             f,
             "the backlog of shard {shard} has reached max-backlog-bytes, because "
@@ -118,19 +96,19 @@ impl Failure {
     }
 
     /// The refusal that a client gets. `is_write` says whether its request changes anything.
-    pub(crate) fn to_client(self, is_write: bool) -> Refusal {
+    pub(crate) fn to_client(&self, is_write: bool) -> Refusal {
         match self {
             Self::Backlog(full) => Refusal::new(ErrorCode::Overloaded, full.to_string())
                 .with_retry_after_ms(BACKLOG_WAIT_MS),
-            _ => CacheFailure::from(self).to_client(is_write),
+            _ => CacheFailure::from(self.clone()).to_client(is_write),
         }
     }
 
     /// The error code and detail for the broker that has forwarded the request.
-    pub(crate) fn to_peer(self) -> (PeerCode, &'static str) {
+    pub(crate) fn to_peer(&self) -> (PeerCode, &'static str) {
         match self {
             Self::NotReady => (PeerCode::Unavailable, "the shard is being opened or loaded"),
-            _ => CacheFailure::from(self).to_peer(),
+            _ => CacheFailure::from(self.clone()).to_peer(),
         }
     }
 }

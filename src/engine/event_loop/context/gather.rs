@@ -283,9 +283,11 @@ impl<H: Host> Context<H> {
         for entry in reply.ended {
             results[usize::from(entry.id)] = Some(entry.result);
         }
-        let result_of = |member: &Member| results[usize::from(member.entry)];
+        let result_of = |member: &Member| &results[usize::from(member.entry)];
         for member in members.extract_if(.., |member| result_of(member).is_some()) {
-            let result = result_of(&member).expect("it was chosen for having one");
+            let result = result_of(&member)
+                .clone()
+                .expect("it was chosen for having one");
             let result = result.map(|appended| member.part_of(appended));
             ended(member.waiter, result);
         }

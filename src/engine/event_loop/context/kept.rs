@@ -4,6 +4,7 @@
 //! Invariant INV-13: a leader's retention deletes no record from [`Context::kept_from`] on. That is the start of the log
 //! until the positions of the groups are known. Followers delete only what their leader has (INV-10).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_protocol::catalog::NameMap;
@@ -139,7 +140,7 @@ impl<H: Host> Context<H> {
         }
         let health = self.state.metrics().health(self.index.into());
         health.queue_refused_batches.inc();
-        Failure::Backlog(full)
+        Failure::Backlog(Arc::new(full))
     }
 
     fn stored_from(&self, log: LogRef) -> impl Fn(u64) -> u64 {

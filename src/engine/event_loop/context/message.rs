@@ -295,8 +295,12 @@ impl StreamOp {
 }
 
 pub enum StreamReply {
-    /// For each batch.
-    Produced(Vec<Produced>),
+    Produced {
+        /// For each batch, or with `refusal` for those before the first new one.
+        outcomes: Vec<Produced>,
+        /// Why the remaining batches were not stored.
+        refusal: Option<Failure>,
+    },
     Appended {
         offset: u64,
     },
@@ -312,7 +316,7 @@ impl StreamReply {
     pub(crate) fn is_write(&self) -> bool {
         matches!(
             self,
-            Self::Produced(_) | Self::Appended { .. } | Self::Trim(TrimReply::Done { .. })
+            Self::Produced { .. } | Self::Appended { .. } | Self::Trim(TrimReply::Done { .. })
         )
     }
 }

@@ -77,7 +77,7 @@ impl Run {
     pub(super) fn refusal(&self, failure: Failure) -> RunReply {
         let refuse = |(id, _)| EndedEntry {
             id,
-            result: Err(failure),
+            result: Err(failure.clone()),
         };
         RunReply {
             ended: self.entries().map(refuse).collect(),

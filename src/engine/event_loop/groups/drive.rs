@@ -153,7 +153,7 @@ impl Groups {
     ) {
         let result = reply.map(drop);
         self.keeping.on_group_write(cx, &key.0);
-        if let (GroupWrite::Entry { is_dead: true, .. }, Ok(())) = (write, result) {
+        if let (GroupWrite::Entry { is_dead: true, .. }, Ok(())) = (write, &result) {
             cx.metrics.group_dead_letters.inc();
         }
         let Some(running) = self.get_mut(key) else {

@@ -134,7 +134,10 @@ impl Groups {
         match cx.admit_to_backlog(log) {
             Admission::Take => Backlog::HasRoom,
             Admission::Wait => Backlog::Loading,
-            Admission::Refuse(first) => Backlog::Full(FullBacklog::new(shard.shard, first)),
+            Admission::Refuse(first) => Backlog::Full(FullBacklog {
+                shard: shard.shard,
+                first: first.clone(),
+            }),
         }
     }
 

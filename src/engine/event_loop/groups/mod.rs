@@ -311,7 +311,7 @@ impl Groups {
         which: impl Fn(&GroupRequest) -> bool,
     ) {
         for request in self.waiting.extract_if(.., |it| which(it)) {
-            cx.reply(request.ticket, Err(failure));
+            cx.reply(request.ticket, Err(failure.clone()));
         }
     }
 

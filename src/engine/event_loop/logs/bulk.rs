@@ -194,7 +194,7 @@ fn piece_is_due(queued_bytes: usize, bound_bytes: usize, since_last: Option<Dura
 /// What the failure of a piece means for a batch whose first piece, if any, was appended at `first`.
 pub(super) fn batch_failure(first: Option<Offset>, failure: Failure) -> Failure {
     match (first, failure) {
-        (None, _) => failure,
+        (None, failure) => failure,
         (Some(_), Failure::Moved | Failure::LeadershipLost) => Failure::LeadershipLost,
         (Some(_), _) => Failure::StorageFailed,
     }

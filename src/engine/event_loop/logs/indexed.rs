@@ -140,7 +140,7 @@ impl Indexed {
 
     fn refuse_waiting(&mut self, cx: &mut Context<impl Host>, failure: Failure) {
         for request in self.take_waiting() {
-            cx.reply(request.ticket, Err(failure));
+            cx.reply(request.ticket, Err(failure.clone()));
         }
     }
 
@@ -167,7 +167,7 @@ impl Indexed {
     ) -> Result<bool, Failure> {
         let (base, tail) = (cx.storage.base(log), cx.storage.tail(log));
         match &request.op {
-            StreamOp::Produce(batches) => return self.produce(cx, log, request, batches),
+            StreamOp::Produce(batches) => return self.produce(cx, log, request, batches, None),
             StreamOp::Trim(op) => return self.trim(cx, log, request, op),
             StreamOp::State { key } => match self.index.state(key, base)? {
                 Some(at) => answer(
@@ -209,12 +209,14 @@ impl Indexed {
         Ok(true)
     }
 
+    /// `refusal` is the answer to those batches of the request that follow `batches`.
     fn produce(
         &mut self,
         cx: &mut Leading<impl Host>,
         log: LogRef,
         request: &StreamRequest,
         batches: &Sequenced,
+        refusal: Option<Failure>,
     ) -> Result<bool, Failure> {
         let (base, tail) = (cx.storage.base(log), cx.storage.tail(log));
         let Some(plan) = self
@@ -223,11 +225,23 @@ impl Indexed {
         else {
             return Ok(false);
         };
-        if let Some(full) = request.full_backlog.filter(|_| plan.resent_batches() == 0) {
-            return Err(cx.refuse_for_backlog(&request.shard, full));
+        let resent = plan.resent_batches();
+        if let Some(full) = &request.full_backlog
+            && resent < batches.batches.len()
+        {
+            let refusal = cx.refuse_for_backlog(&request.shard, full.clone());
+            if resent == 0 {
+                return Err(refusal);
+            }
+            let resent = Sequenced {
+                batches: batches.batches[..resent].to_vec(),
+                ..*batches
+            };
+            return self.produce(cx, log, request, &resent, Some(refusal));
         }
         cx.metrics.producer_duplicates.add(plan.duplicates() as u64);
-        let reply = StreamReply::Produced(plan.outcomes(batches, tail));
+        let outcomes = plan.outcomes(batches, tail);
+        let reply = StreamReply::Produced { outcomes, refusal };
         if plan.records == 0 {
             return answer(cx, log, request, plan.duplicates_end, reply).map(|()| true);
         }

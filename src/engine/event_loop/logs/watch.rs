@@ -94,7 +94,7 @@ impl Watchers {
                 if from < self.next {
                     chunk(&Arc::new(passed))
                 } else {
-                    Err(failure)
+                    Err(failure.clone())
                 },
             );
         }

@@ -180,7 +180,7 @@ impl<H: Host> PeerStream<'_, H> {
                 is_permitted = true;
             }
             let take_place = || self.take_place(run.correlation, grant);
-            match *run.place.get_or_insert_with(take_place) {
+            match run.place.get_or_insert_with(take_place).clone() {
                 Ok(Place { token, tenant }) => {
                     let waiter = BatchWaiter::Peer {
                         run: token,
@@ -233,8 +233,9 @@ impl<H: Host> PeerStream<'_, H> {
     }
 
     #[inline]
-    fn answer_of(&self, &EndedPeerEntry { id, result, .. }: &EndedPeerEntry) -> EntryAnswer {
-        match result {
+    fn answer_of(&self, entry: &EndedPeerEntry) -> EntryAnswer {
+        let id = entry.id;
+        match entry.result.clone() {
             Ok(offsets) => EntryAnswer {
                 id,
                 outcome: EntryOutcome::Stored {

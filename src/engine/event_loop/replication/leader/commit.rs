@@ -139,8 +139,7 @@ impl<H: Host> Leading<'_, H> {
         response: Response,
         is_write: bool,
     ) {
-        let is_conditional =
-            matches!(&response, Response::Stream(it) if !matches!(it, StreamReply::Produced(_)));
+        let is_conditional = matches!(&response, Response::Stream(it) if !matches!(it, StreamReply::Produced { .. }));
         let conditional_end = if is_conditional { end } else { 0 };
         self.acknowledge_conditional(log, end, conditional_end, ticket, response, is_write);
     }

@@ -1,0 +1,93 @@
+//! What a queue keeps and refuses after restarts, on new brokers, and while its `keep_for` changes.
+
+use serde_json::json;
+
+use super::*;
+use crate::support::client::{blob, call, json_request};
+
+const BACKLOG_PERCENT: &str = "felix_queue_backlog_percent";
+
+/// The storage knows sizes only by segment, and the finished jobs share one with the others.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn finished_jobs_are_no_backlog_for_a_new_leader_or_after_a_change_of_settings() {
+    let Some(brokers) = start_queue("--keep-for workers --max-backlog-bytes 100000") else {
+        return;
+    };
+    let (_client, mut publisher) = client(&brokers, 0).await;
+    let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
+    for offset in 0..8 {
+        publisher.must_publish(QUEUE, [7; 50_000]).await;
+        member.try_poll(1, 0).await.unwrap();
+        member.ack(offset).await.unwrap();
+    }
+    publisher.must_publish(QUEUE, [7; 2000]).await;
+    assert_kept_from(&brokers, &[0, 1, 2], 8).await;
+
+    let operator = Operator::of(&brokers);
+    operator.change(&format!("move {QUEUE_PATH}/0 --leader {}", node(1)));
+    let (_client, mut publisher) = client(&brokers, 1).await;
+    publisher.must_publish(QUEUE, "small").await;
+    eventually("the backlog is measured", || {
+        brokers.metric(1, BACKLOG_PERCENT) == 2.0
+    });
+    operator.change(&format!("set {QUEUE_PATH} --keep-for workers,audit"));
+    assert_eq!(fill(&mut publisher).await.0, 97);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_group_keeps_its_jobs_at_a_broker_that_never_knew_it_and_refuses_no_publish() {
+    let settings = "--keep-for workers,audit --max-backlog-bytes 20000";
+    let Some(mut brokers) = start_queue(settings) else {
+        return;
+    };
+    let (_client, mut publisher) = client(&brokers, 0).await;
+    assert_eq!(fill(&mut publisher).await.0, 20);
+    let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
+    member.seek(StartAt::Latest, false).await.unwrap();
+    let operator = Operator::of(&brokers);
+    operator.change(&format!("set {QUEUE_PATH} --keep-for workers"));
+    eventually("the removed group is no backlog", || {
+        brokers.metric(0, BACKLOG_PERCENT) == 0.0
+    });
+    publisher.publish_until_taken(QUEUE).await;
+
+    brokers.stop(1);
+    std::fs::remove_dir_all(brokers.cluster.node(1).data_dir()).unwrap();
+    brokers.start_node(1);
+    operator.change(&format!("move {QUEUE_PATH}/0 --leader {}", node(1)));
+    // Each call lets more than a second pass.
+    for _ in 0..3 {
+        assert_kept_from(&brokers, &[0, 1, 2], 0).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_queue_answers_a_resent_batch_with_its_offset_and_takes_no_new_one() {
+    let Some(brokers) = start_queue("--keep-for workers --max-backlog-bytes 1000") else {
+        return;
+    };
+    let (_client, mut stream) = client(&brokers, 0).await;
+    let init = call(&mut stream, QUEUE, json!({"type": "producer_init"})).await;
+    let batch = |sequence: u64| {
+        json!({
+            "type": "publish_idempotent",
+            "request_id": sequence,
+            "producer_id": init["producer_id"],
+            "sequence": sequence,
+            "payloads": [blob(&"x".repeat(2000))],
+        })
+    };
+    for _ in 0..2 {
+        let answer = call(&mut stream, QUEUE, batch(0)).await;
+        assert_eq!(answer["offset"], 0, "{answer}");
+    }
+
+    // A producer sends its unanswered batches again in one write.
+    let both = [0, 1].map(|sequence| json_request(QUEUE, batch(sequence)));
+    stream.send(both.concat()).await;
+    let resent = stream.answers.json().await;
+    assert_eq!(resent["offset"], 0, "{resent}");
+    let new = stream.answers.json().await;
+    assert_eq!(new["code"], "overloaded", "{new}");
+    assert_eq!(brokers.metric(0, "felix_queue_refused_batches_total"), 1.0);
+}
