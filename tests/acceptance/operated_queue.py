@@ -139,9 +139,13 @@ class Operator:
         self.cluster.manage("set", JOBS, "--keep-for", "billing,audit,spare", "--group-retry-delays", "50ms,1s")
         self.cluster.manage("set", JOBS, "--keep-for", "billing,audit", "--max-backlog-bytes", "32MiB")
 
+    def credentials(self):
+        broker = self.cluster.brokers[0]
+        return f"--node-id={broker.node}", *broker.peer_flags()
+
     def back_up(self):
         self.saved = self.queue.published
-        self.cluster.run("backup", "create", "backups", *self.cluster.brokers[0].peer_flags())
+        self.cluster.run("backup", "create", "backups", *self.credentials())
         self.queue.audit()
         self.settled_at_backup = self.queue.settled()
 
@@ -151,6 +155,8 @@ class Operator:
         self.cluster.brokers.append(broker)
         broker.start()
         self.cluster.run("status", broker.admin, "--ready", "--wait", f"--timeout={PATIENCE_S}s")
+        if broker.node not in self.cluster.run("cluster", "status", "--shard", f"{JOBS}/0", "--json"):
+            self.cluster.manage("move", f"{JOBS}/0", "--from", "broker-1", "--to", broker.node)
         self.cluster.manage("move", f"{JOBS}/0", "--leader", broker.node)
 
     def kill_broker(self):
@@ -198,7 +204,7 @@ def judge_queue(queue):
 def judge_copy(queue, operator):
     cluster = queue.cluster
     restore = "backup", "restore", "backups", JOBS, "--as", COPY, "--yes", "--wait", f"--timeout={PATIENCE_S}s"
-    cluster.run(*restore, *cluster.brokers[0].peer_flags())
+    cluster.run(*restore, *operator.credentials())
     delivered = set()
 
     def is_drained():
