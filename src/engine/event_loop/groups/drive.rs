@@ -8,6 +8,7 @@ use bytes::Bytes;
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::cache::{CacheLog, CacheRequest, Operation};
 use felix_uring_protocol::machines::group::entry::{DeadEntry, dead_key};
+use felix_uring_protocol::machines::group::members::WatchedGroup;
 use felix_uring_protocol::machines::group::queue::QueueGroup;
 use felix_uring_protocol::machines::group::{Group, GroupAction, GroupRefusal, GroupReply};
 use felix_uring_protocol::machines::stream::{Label, into_events};
@@ -153,8 +154,21 @@ impl Groups {
     ) {
         let result = reply.map(drop);
         self.keeping.on_group_write(cx, &key.0);
-        if let (GroupWrite::Entry { is_dead: true, .. }, Ok(())) = (write, &result) {
+        if let (
+            GroupWrite::Entry {
+                offset,
+                is_dead: true,
+            },
+            Ok(()),
+        ) = (write, &result)
+        {
             cx.metrics.group_dead_letters.inc();
+            let burial = self
+                .get_mut(key)
+                .and_then(|running| running.machine.burial(offset));
+            if let Some(burial) = burial.cloned() {
+                self.burials.add(cx, key, offset, burial);
+            }
         }
         let Some(running) = self.get_mut(key) else {
             match self.ending.remove(key) {

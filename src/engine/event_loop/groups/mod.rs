@@ -11,6 +11,7 @@
 //! be loaded. Past its share of any of them, a tenant's requests are refused, unless [`room`] can drop unused groups.
 
 mod ages;
+mod burials;
 mod drive;
 mod keep;
 mod losses;
@@ -74,6 +75,7 @@ pub(crate) struct Groups {
     are_all_in_use: bool,
     keeping: keep::Keeping,
     losses: losses::Losses,
+    burials: burials::Burials,
     pub ages: ages::Ages,
 }
 

@@ -151,10 +151,7 @@ impl Group {
     }
 
     pub(super) fn describe(&self) -> GroupInfo {
-        let deliveries = self.open.values().chain(self.redriven.values());
-        let claimed = deliveries
-            .filter(|delivery| matches!(delivery.state, DeliveryState::Claimed { .. }))
-            .count();
+        let claimed = self.due.claims.len();
         GroupInfo {
             committed: self.cursor.committed,
             tail: self.tail,

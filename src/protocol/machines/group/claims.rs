@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::entry::KnownEnds;
 use super::machine::{Delivery, DeliveryState, Group};
+use super::members::Holder;
 use super::progress::stored_claims;
 use super::{GroupRefusal, Member};
 use crate::machines::MonoTime;
@@ -152,8 +153,8 @@ impl Group {
         let mut runs = Vec::<Run>::new();
         for (&offset, delivery) in deliveries {
             let (until, member) = match &delivery.state {
-                DeliveryState::Claimed { until, member } => {
-                    (until, member.as_ref().map_or(0, digest))
+                DeliveryState::Claimed { until, holder, .. } => {
+                    (until, holder.member.as_ref().map_or(0, digest))
                 }
                 DeliveryState::Delayed {
                     until,
@@ -227,7 +228,11 @@ impl Group {
         });
         DeliveryState::Claimed {
             until: now + left.max(GRACE.min(self.limits.claim)),
-            member,
+            since: now,
+            holder: Holder {
+                member,
+                caller: None,
+            },
         }
     }
 
@@ -237,13 +242,13 @@ impl Group {
         let soon = now + GRACE;
         // Each repeated ack may fail again at once. With this margin, those failures find no claim left to prolong.
         let until = soon + GRACE;
-        let expiring = self.due.range(..(soon, 0)).map(|(_, offset)| *offset);
+        let expiring = self
+            .due
+            .claims
+            .range(..(soon, 0))
+            .map(|(_, offset)| *offset);
         for offset in Vec::from_iter(expiring) {
-            let state = self.delivery(offset).map(|delivery| &delivery.state);
-            if let Some(DeliveryState::Claimed { member, .. }) = state {
-                let member = member.clone();
-                self.set_state(offset, DeliveryState::Claimed { until, member });
-            }
+            self.move_claim_end(offset, until);
         }
     }
 

@@ -7,15 +7,15 @@ use storage_uring::offsets::Offsets;
 
 use super::admin::Deleting;
 use super::claims::Moment;
+use super::due::Due;
+use super::members::{Burial, Holder, Pollers};
 use super::polls::{ActivePoll, WaitingPoll};
 use super::progress::{Failures, Progress};
 use super::queue::QueueGroup;
 use super::ready::ReadyQueue;
 use super::settle::{CursorWriter, EntryWrite};
 use super::waits::Wait;
-use super::{
-    DeadEntry, GroupAction, GroupLimits, GroupOp, GroupRefusal, GroupReply, Member, Restored,
-};
+use super::{DeadEntry, GroupAction, GroupLimits, GroupOp, GroupRefusal, GroupReply, Restored};
 use crate::machines::MonoTime;
 
 /// An unsettled record: delivered or due for redelivery, and not finished.
@@ -42,7 +42,9 @@ pub(super) enum DeliveryState {
     /// Claimed by a member until `until`; listed in `Group::due`.
     Claimed {
         until: MonoTime,
-        member: Option<Member>,
+        /// An extension does not change it.
+        since: MonoTime,
+        holder: Holder,
     },
     /// Selected for the poll whose records are being read; the claim begins when that poll is answered.
     Taken,
@@ -90,17 +92,20 @@ pub struct Group {
     /// Dead letters that were put back for redelivery (*redriven*). The position may pass them.
     pub(super) redriven: BTreeMap<u64, Delivery>,
     pub(super) ready: ReadyQueue,
-    pub(super) due: BTreeSet<(MonoTime, u64)>,
+    pub(super) due: Due,
     pub(super) dead: BTreeSet<u64>,
     /// Records at or past `next` that are already finished, such as out-of-order acks restored from the log.
     pub(super) ahead: Offsets,
     /// The number of failed deliveries of each unfinished record, including counts restored from the `cursors` log.
     pub(super) failures: Failures,
     pub(super) entry_writes: BTreeMap<u64, EntryWrite>,
+    /// The history of the unsettled records that are becoming dead letters.
+    pub(super) burials: BTreeMap<u64, Burial>,
     pub(super) cursor: CursorWriter,
     pub(super) polls: VecDeque<WaitingPoll>,
     pub(super) active: Option<ActivePoll>,
     pub(super) waits: Vec<Wait>,
+    pub(super) pollers: Pollers,
     pub(super) deleting: Option<Deleting>,
     pub(super) actions: VecDeque<GroupAction>,
     /// A member has polled the group since the group was restored. Deleting the group clears this.
@@ -152,15 +157,17 @@ impl Group {
             open: BTreeMap::new(),
             redriven: BTreeMap::new(),
             ready: ReadyQueue::default(),
-            due: BTreeSet::new(),
+            due: Due::default(),
             dead: BTreeSet::new(),
             ahead: progress.finished.clone(),
             failures: progress.failures.clone(),
             entry_writes: BTreeMap::new(),
+            burials: BTreeMap::new(),
             cursor: CursorWriter::new(restored.position, progress),
             polls: VecDeque::new(),
             active: None,
             waits: Vec::new(),
+            pollers: Pollers::default(),
             deleting: None,
             actions: VecDeque::new(),
             has_members: false,
@@ -274,7 +281,7 @@ impl Group {
 
     /// When [`Self::on_time`] has something to do.
     pub fn next_deadline(&self) -> Option<MonoTime> {
-        let claims = self.due.first().map(|(at, _)| *at);
+        let claims = self.due.first().map(|(at, _)| at);
         // While one poll's records are being read, the other polls do not time out.
         let is_reading = self.active.is_some() || self.deleting.is_some();
         let polls = self.polls.iter().map(|poll| poll.until);
@@ -293,10 +300,10 @@ impl Group {
         // A record that finds the list of dead letters full is put off again and again, which is no reason to stay.
         let soon = now + self.limits.write_retry;
         (!exists || now.since(self.last_asked) >= self.limits.idle)
-            && self.due.last().is_none_or(|(at, _)| *at <= soon)
+            && self.due.last().is_none_or(|(at, _)| at <= soon)
             && self.is_still()
             && !self.cursor.has_progress
-            && self.describe().in_flight == 0
+            && self.due.claims.is_empty()
     }
 
     /// The time of the last request, if the group can make room for another: it has no claims, delays or pending work.
@@ -410,9 +417,8 @@ impl Group {
         self.unqueue(offset, &old);
         match state {
             DeliveryState::Ready => self.queue_ready(offset),
-            DeliveryState::Delayed { until, .. } | DeliveryState::Claimed { until, .. } => {
-                self.due.insert((until, offset));
-            }
+            DeliveryState::Delayed { until, .. } => _ = self.due.delays.insert((until, offset)),
+            DeliveryState::Claimed { until, .. } => _ = self.due.claims.insert((until, offset)),
             DeliveryState::Taken | DeliveryState::Writing => {}
         }
     }
@@ -420,6 +426,7 @@ impl Group {
     /// Forgets an unsettled record.
     pub(super) fn drop_delivery(&mut self, offset: u64) {
         self.cursor.has_progress |= self.failures.remove(&offset).is_some();
+        self.burials.remove(&offset);
         let gap = self.after_gap.take_if(|gap| gap.offset == offset);
         self.skipped += gap.filter(|gap| !gap.is_told).map_or(0, |gap| gap.skipped);
         let delivery = self
@@ -433,14 +440,13 @@ impl Group {
 
     fn unqueue(&mut self, offset: u64, state: &DeliveryState) {
         match state {
-            DeliveryState::Ready => self.ready.remove(offset),
-            DeliveryState::Delayed { until, .. } | DeliveryState::Claimed { until, .. } => {
-                self.due.remove(&(*until, offset));
-                // Otherwise the next load of the group would bring the claim or delay back from the log.
-                self.cursor.has_progress |= !self.cursor.newest_claims().is_empty();
-            }
-            DeliveryState::Taken | DeliveryState::Writing => {}
-        }
+            DeliveryState::Ready => return self.ready.remove(offset),
+            DeliveryState::Delayed { until, .. } => self.due.delays.remove(&(*until, offset)),
+            DeliveryState::Claimed { until, .. } => self.due.claims.remove(&(*until, offset)),
+            DeliveryState::Taken | DeliveryState::Writing => return,
+        };
+        // Otherwise the next load of the group would bring the claim or delay back from the log.
+        self.cursor.has_progress |= !self.cursor.newest_claims().is_empty();
     }
 
     /// Marks a record as finished, so that it is not delivered later as a new one.

@@ -25,8 +25,10 @@
 
 mod admin;
 mod claims;
+mod due;
 pub mod entry;
 mod machine;
+pub mod members;
 pub mod names;
 mod order;
 mod polls;

@@ -59,7 +59,6 @@ impl Group {
     }
 
     fn claimed(&self) -> impl Iterator<Item = u64> + '_ {
-        let offsets = self.due.iter().map(|(_, offset)| *offset);
-        offsets.filter(|offset| self.is_claimed(*offset))
+        self.due.claims.iter().map(|(_, offset)| *offset)
     }
 }

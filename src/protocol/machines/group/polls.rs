@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::machine::{AfterGap, Delivery, DeliveryState, Group};
+use super::members::{Cause, Holder};
 use super::ready::Candidate;
 use super::{Delivered, GroupAction, GroupOp, GroupRefusal, GroupReply, Member, Poll, Probe};
 use crate::limits::USUAL_ANSWER_BYTES;
@@ -30,7 +31,7 @@ pub(super) struct WaitingPoll {
     max_records: usize,
     pub until: MonoTime,
     visibility: Duration,
-    member: Option<Member>,
+    pub holder: Holder,
     /// The bytes of memory reserved for the poll's answer.
     room: usize,
     probe: Option<Probe>,
@@ -90,11 +91,16 @@ impl Group {
 
     /// Limits the answer of the poll that has just arrived.
     fn limit_answer(&mut self, ticket: u64, room: usize) {
-        let active = self.active.as_mut().map(|it| &mut it.poll);
-        let polls = self.polls.back_mut().into_iter().chain(active);
-        polls
-            .filter(|it| it.ticket == ticket)
-            .for_each(|it| it.room = room);
+        if let Some(poll) = self.newest_poll(ticket) {
+            poll.room = room;
+        }
+    }
+
+    /// The poll that has just arrived, unless it has been answered.
+    pub(super) fn newest_poll(&mut self, ticket: u64) -> Option<&mut WaitingPoll> {
+        let active = self.active.as_mut().map(|active| &mut active.poll);
+        let mut polls = self.polls.back_mut().into_iter().chain(active);
+        polls.find(|poll| poll.ticket == ticket)
     }
 
     /// Returns `NeedsRoom`, with an estimate of the full answer's size, if the poll's first read exceeds its `room`. A
@@ -136,7 +142,10 @@ impl Group {
             visibility: visibility
                 .unwrap_or(self.limits.claim)
                 .min(self.limits.longest_claim),
-            member: poll.member,
+            holder: Holder {
+                member: poll.member,
+                caller: None,
+            },
             room: usize::MAX,
             probe,
         });
@@ -173,10 +182,10 @@ impl Group {
         let claims = self.open.iter().chain(&self.redriven);
         let theirs: Vec<u64> = claims
             .filter(|(_, delivery)| match &delivery.state {
-                DeliveryState::Claimed {
-                    member: Some(member),
-                    ..
-                } => member.precedes(by),
+                DeliveryState::Claimed { holder, .. } => holder
+                    .member
+                    .as_ref()
+                    .is_some_and(|member| member.precedes(by)),
                 _ => false,
             })
             .map(|(offset, _)| *offset)
@@ -193,7 +202,7 @@ impl Group {
             } else {
                 Duration::ZERO
             };
-            self.owe_again(now, offset, delay);
+            self.owe_again(now, offset, delay, Cause::Reclaim);
         }
     }
 
@@ -495,7 +504,8 @@ impl Group {
             for record in &mut records {
                 let state = DeliveryState::Claimed {
                     until: now + poll.visibility,
-                    member: poll.member.clone(),
+                    since: now,
+                    holder: poll.holder.clone(),
                 };
                 self.set_state(record.offset, state);
                 let gap = self.after_gap.as_mut();

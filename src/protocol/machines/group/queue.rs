@@ -136,7 +136,7 @@ impl Group {
 
     /// Without this, a delay that was set too long would hold up an ordered group after the operator has corrected it.
     fn shorten_delays(&mut self, now: MonoTime) {
-        for (old_end, offset) in self.due.clone() {
+        for (old_end, offset) in self.due.delays.clone() {
             let until = now + self.retry_delay(offset);
             let state = self.delivery(offset).map(|delivery| &delivery.state);
             if let Some(&DeliveryState::Delayed { is_by_stream, .. }) = state

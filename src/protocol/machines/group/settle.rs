@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::admin::AfterWrite;
 use super::claims::Claims;
 use super::machine::{DeliveryState, Group};
+use super::members::Cause;
 use super::progress::Progress;
 use super::{DeadEntry, GroupAction, GroupRefusal, GroupReply};
 use crate::machines::MonoTime;
@@ -190,7 +191,7 @@ impl Group {
             } else {
                 delay
             };
-            self.owe_again(now, offset, delay);
+            self.owe_again(now, offset, delay, Cause::Nack);
         }
         self.answer(ticket, Ok(GroupReply::Settled));
     }
@@ -209,12 +210,9 @@ impl Group {
             return self.answer(ticket, Err(refusal));
         }
         let visible = by.min(self.limits.longest_claim);
-        let member = match self.delivery(offset).map(|delivery| &delivery.state) {
-            Some(DeliveryState::Claimed { member, .. }) => member.clone(),
-            Some(_) | None => return self.answer(ticket, Err(GroupRefusal::ClaimGone)),
-        };
-        let until = now + visible;
-        self.set_state(offset, DeliveryState::Claimed { until, member });
+        if !self.move_claim_end(offset, now + visible) {
+            return self.answer(ticket, Err(GroupRefusal::ClaimGone));
+        }
         self.answer(ticket, Ok(GroupReply::Extended { visible }));
     }
 
@@ -222,7 +220,7 @@ impl Group {
         if let Err(refusal) = self.check_claim(offset, 0) {
             return self.answer(ticket, Err(refusal));
         }
-        self.bury(now, offset, Some(ticket));
+        self.bury(now, offset, Some(ticket), Cause::Request);
     }
 
     /// Checks that the record was delivered and is not finished. If `attempts` is nonzero, the record must also be
@@ -249,7 +247,7 @@ impl Group {
 
     /// Makes the records whose claim or redelivery delay has expired available to polls.
     pub(super) fn lapse(&mut self, now: MonoTime) {
-        while let Some(&(at, offset)) = self.due.first() {
+        while let Some((at, offset)) = self.due.first() {
             if at > now {
                 return;
             }
@@ -257,15 +255,17 @@ impl Group {
                 // The member has extended the claim of an earlier record, and has not come to this one.
                 self.give_back(offset);
                 self.take_back_after(offset);
+            } else if self.is_claimed(offset) {
+                self.owe_again(now, offset, Duration::ZERO, Cause::ClaimExpired);
             } else {
-                self.owe_again(now, offset, Duration::ZERO);
+                self.owe_again(now, offset, Duration::ZERO, Cause::AttemptsLowered);
             }
         }
     }
 
-    /// Ends a failed delivery: the record is redelivered after `delay`, or dead-lettered if its
+    /// Ends a failed delivery: the record is redelivered after `delay`, or dead-lettered for `cause` if its
     /// attempts are used up.
-    pub(super) fn owe_again(&mut self, now: MonoTime, offset: u64, delay: Duration) {
+    pub(super) fn owe_again(&mut self, now: MonoTime, offset: u64, delay: Duration, cause: Cause) {
         // The rest of the batch was taken back when the delay began. Looking for it again would visit all other delays.
         if !self.is_delayed(offset) {
             self.take_back_after(offset);
@@ -274,8 +274,9 @@ impl Group {
             .delivery(offset)
             .is_some_and(|delivery| delivery.attempts >= self.limits.attempts);
         if is_spent {
-            return self.bury(now, offset, None);
+            return self.bury(now, offset, None, cause);
         }
+        self.burials.remove(&offset);
         self.note_failure(offset);
         let state = match delay.is_zero() {
             true => DeliveryState::Ready,
@@ -288,7 +289,8 @@ impl Group {
     }
 
     /// Starts to make a dead letter of a record.
-    fn bury(&mut self, now: MonoTime, offset: u64, waiter: Option<u64>) {
+    fn bury(&mut self, now: MonoTime, offset: u64, waiter: Option<u64>, cause: Cause) {
+        self.note_burial(offset, cause);
         let is_full = self.are_dead_letters_full();
         if is_full || self.entry_writes.contains_key(&offset) {
             let refusal = match is_full {
@@ -357,7 +359,9 @@ impl Group {
                 self.note_finished(offset);
             }
             // The ack was not stored, so the record is redelivered or dead-lettered again.
-            (EntryWrite::Finish { .. }, Err(_)) => self.owe_again(now, offset, Duration::ZERO),
+            (EntryWrite::Finish { .. }, Err(_)) => {
+                self.owe_again(now, offset, Duration::ZERO, Cause::AckNotStored);
+            }
             (EntryWrite::Redrive { .. }, Ok(())) if offset < self.base => {
                 // The record was trimmed while its entry was being written, so it cannot be redelivered.
                 self.dead.remove(&offset);

@@ -79,7 +79,7 @@ fn failures_in_quick_succession_prolong_each_claim_once() {
         let failure = Err(CacheFailure::QuorumTimeout);
         rig.group.on_cursor_written(rig.now, failure);
         while rig.group.poll_action().is_some() {}
-        deadlines.extend(rig.group.due.iter().map(|(at, _)| *at));
+        deadlines.extend(rig.group.due.claims.iter().map(|(at, _)| *at));
         rig.now = rig.now + Duration::from_millis(10);
     }
     assert_eq!(deadlines.len(), 1);

@@ -1,0 +1,210 @@
+//! What an operator is told of a group's members: who polls, who holds a claim, and at whom a record became a dead letter.
+//!
+//! None of it is stored, and no delivery depends on it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::Member;
+use super::machine::{DeliveryState, Group};
+use crate::machines::MonoTime;
+
+/// How many of the clients that polled last are remembered. One that is still connected shows that the group has members.
+const MAX_POLLERS: usize = 8;
+
+/// An authenticated client, which all its polls and claims share.
+#[derive(Debug)]
+pub struct Caller {
+    pub subject: String,
+    pub address: SocketAddr,
+    /// Set by the core of the client's connection, which need not be that of the group.
+    has_left: AtomicBool,
+}
+
+impl Caller {
+    pub fn new(subject: String, address: SocketAddr) -> Self {
+        Self {
+            subject,
+            address,
+            has_left: AtomicBool::new(false),
+        }
+    }
+
+    pub fn leave(&self) {
+        self.has_left.store(true, Ordering::Relaxed);
+    }
+
+    pub fn has_left(&self) -> bool {
+        self.has_left.load(Ordering::Relaxed)
+    }
+}
+
+/// Whose poll or claim it is.
+#[derive(Debug, Clone, Default)]
+pub struct Holder {
+    /// `None` if the poll gave no name.
+    pub(super) member: Option<Member>,
+    /// `None` for a claim that an earlier leader granted.
+    pub caller: Option<Arc<Caller>>,
+}
+
+impl Holder {
+    /// The name that the member chose. A claim that an earlier leader granted has none.
+    pub fn name(&self) -> Option<&str> {
+        let joined = &self.member.as_ref()?.name;
+        let subject = &self.caller.as_ref()?.subject;
+        joined.strip_prefix(subject.as_str())?.strip_prefix('\n')
+    }
+}
+
+/// What ended the last delivery of a dead letter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cause {
+    Nack,
+    ClaimExpired,
+    /// Its member came back on another connection.
+    Reclaim,
+    /// Its member asked for a dead letter.
+    Request,
+    /// It waited for a retry while the stream's attempts were lowered.
+    AttemptsLowered,
+    /// It was redriven, and its ack could not be stored.
+    AckNotStored,
+}
+
+/// How a record came to be a dead letter.
+#[derive(Debug, Clone)]
+pub struct Burial {
+    pub cause: Cause,
+    pub attempts: u32,
+    pub holder: Holder,
+}
+
+/// The claim that has lasted longest.
+#[derive(Debug, Clone)]
+pub struct OldestClaim {
+    pub offset: u64,
+    pub attempts: u32,
+    pub since: MonoTime,
+    pub holder: Holder,
+}
+
+/// What a group and its members are doing.
+#[derive(Debug, Clone, Default)]
+pub struct Activity {
+    pub oldest_claim: Option<OldestClaim>,
+    /// When the next delay ends, and its record.
+    pub next_retry: Option<(MonoTime, u64)>,
+    pub waiting_polls: usize,
+    /// Since the group was loaded.
+    pub last_poll: Option<MonoTime>,
+    /// The same among the clients that are still connected.
+    pub last_connected_poll: Option<MonoTime>,
+}
+
+/// The clients that polled last, each with the time of its last poll. The latest comes last.
+#[derive(Debug, Default)]
+pub(super) struct Pollers(Vec<(Arc<Caller>, MonoTime)>);
+
+impl Pollers {
+    fn note(&mut self, now: MonoTime, caller: &Arc<Caller>) {
+        if let Some((last, at)) = self.0.last_mut()
+            && Arc::ptr_eq(last, caller)
+        {
+            *at = now;
+            return;
+        }
+        self.0
+            .retain(|(other, _)| !Arc::ptr_eq(other, caller) && !other.has_left());
+        if self.0.len() == MAX_POLLERS {
+            self.0.remove(0);
+        }
+        self.0.push((Arc::clone(caller), now));
+    }
+}
+
+/// The methods of [`Group`] that serve its operator. They are internal, as those of `QueueGroup` are.
+pub trait WatchedGroup {
+    /// Names the client whose poll, probe or wait has just arrived. Call it before the next `poll_action`.
+    fn note_poller(&mut self, now: MonoTime, ticket: u64, caller: Arc<Caller>);
+
+    /// Visits the claims, but not the delays.
+    fn activity(&self) -> Activity;
+
+    /// The history of a record whose dead-letter entry is being written.
+    fn burial(&self, offset: u64) -> Option<&Burial>;
+}
+
+impl WatchedGroup for Group {
+    fn note_poller(&mut self, now: MonoTime, ticket: u64, caller: Arc<Caller>) {
+        self.pollers.note(now, &caller);
+        if let Some(poll) = self.newest_poll(ticket) {
+            poll.holder.caller = Some(caller);
+        }
+    }
+
+    fn activity(&self) -> Activity {
+        let claims = self.due.claims.iter().filter_map(|&(_, offset)| {
+            let delivery = self.delivery(offset)?;
+            let DeliveryState::Claimed { since, holder, .. } = &delivery.state else {
+                return None;
+            };
+            Some((*since, offset, delivery.attempts, holder))
+        });
+        let oldest = claims.min_by_key(|&(since, offset, ..)| (since, offset));
+        let pollers = &self.pollers.0;
+        let connected = pollers.iter().rfind(|(caller, _)| !caller.has_left());
+        Activity {
+            oldest_claim: oldest.map(|(since, offset, attempts, holder)| OldestClaim {
+                offset,
+                attempts,
+                since,
+                holder: holder.clone(),
+            }),
+            next_retry: self.due.delays.first().copied(),
+            waiting_polls: self.polls.len() + self.waits.len(),
+            last_poll: pollers.last().map(|(_, at)| *at),
+            last_connected_poll: connected.map(|(_, at)| *at),
+        }
+    }
+
+    fn burial(&self, offset: u64) -> Option<&Burial> {
+        self.burials.get(&offset)
+    }
+}
+
+impl Group {
+    /// Remembers why a record is to become a dead letter. A burial that had to be put off keeps its first cause.
+    pub(super) fn note_burial(&mut self, offset: u64, cause: Cause) {
+        let Some(delivery) = self.delivery(offset) else {
+            return;
+        };
+        let holder = match &delivery.state {
+            DeliveryState::Claimed { holder, .. } => holder.clone(),
+            DeliveryState::Delayed { .. } if self.burials.contains_key(&offset) => return,
+            _ => Holder::default(),
+        };
+        let burial = Burial {
+            cause,
+            attempts: delivery.told(),
+            holder,
+        };
+        self.burials.insert(offset, burial);
+    }
+
+    /// Moves the end of a claim. Returns false if the record is not claimed.
+    pub(super) fn move_claim_end(&mut self, offset: u64, until: MonoTime) -> bool {
+        let state = self.delivery(offset).map(|delivery| &delivery.state);
+        let Some(DeliveryState::Claimed { since, holder, .. }) = state else {
+            return false;
+        };
+        let state = DeliveryState::Claimed {
+            until,
+            since: *since,
+            holder: holder.clone(),
+        };
+        self.set_state(offset, state);
+        true
+    }
+}
