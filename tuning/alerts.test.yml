@@ -12,6 +12,7 @@ tests:
       - {series: 'felix_cluster_problems{cause="no_majority"}', values: 0x10 1x9}
       - {series: 'felix_cluster_problems{cause="disk_full"}', values: 0x10 1x9}
       - {series: 'felix_group_lag_records', values: 0x10 200000x9}
+      - {series: 'felix_consumer_group_oldest_age_seconds', values: 60x10 2000x9}
       - {series: 'felix_group_lost_records_total', values: 0x10 1x9}
       - {series: 'felix_queue_backlog_percent', values: 60x10 80x9}
       - {series: 'felix_group_dead_letter_records', values: 0x10 1x9}
@@ -42,7 +43,7 @@ tests:
       - {expr: ALERTS, eval_time: 10m, exp_samples: []}
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 17m
-        exp_samples: [{labels: "{}", value: 31}]
+        exp_samples: [{labels: "{}", value: 32}]
   - name: a lag that grows fires, and one that shrinks does not
     interval: 1m
     input_series:
@@ -52,6 +53,32 @@ tests:
       - expr: count by (alertname, core) (ALERTS{alertstate="firing"})
         eval_time: 65m
         exp_samples: [{labels: '{alertname="FelixGroupFallingBehind", core="0"}', value: 1}]
+  - name: an alert on a queue names it, and fires once
+    interval: 1m
+    input_series:
+      - {series: 'felix_consumer_group_oldest_age_seconds{stream="jobs",group="billing"}', values: 0+60x40}
+      - {series: 'felix_consumer_group_oldest_age_seconds{stream="jobs",group="audit"}', values: 5x40}
+      - {series: 'felix_stream_backlog_percent{stream="jobs"}', values: 80x40}
+      - {series: 'felix_stream_backlog_percent{stream="mail"}', values: 2x40}
+      - {series: 'felix_queue_backlog_percent{core="0"}', values: 80x40}
+      - {series: 'felix_consumer_group_dead_letters{stream="jobs",group="audit"}', values: 1x40}
+      - {series: 'felix_group_dead_letter_records{core="0"}', values: 1x40}
+    promql_expr_test:
+      - expr: count by (alertname, stream, group) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="FelixGroupStuck", stream="jobs", group="billing"}', value: 1}
+          - {labels: '{alertname="FelixQueueNearlyFull", stream="jobs"}', value: 1}
+          - {labels: '{alertname="FelixGroupDeadLetters", stream="jobs", group="audit"}', value: 1}
+    alert_rule_test:
+      - alertname: FelixQueueNearlyFull
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning, stream: jobs}
+            exp_annotations:
+              summary: >-
+                A queue, jobs, is near its max-backlog-bytes, where publishes are refused;
+                `felix-uring status --lag` shows its shards and groups.
   - name: owed space that grows fires, and a backlog that is worked off does not
     interval: 1m
     input_series:

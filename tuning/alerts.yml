@@ -42,24 +42,37 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: The lag of a consumer group keeps growing, so its consumers have stopped or are too few.
+          summary: The lag of a consumer group keeps growing, so its consumers have stopped or are too few; `felix-uring status --lag` names it.
+      - alert: FelixGroupStuck
+        expr: felix_consumer_group_oldest_age_seconds > 1800
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The oldest job of the group {{ $labels.group }} of {{ $labels.stream }} has waited for over 30 minutes;
+            `felix-uring group describe` shows who holds it, or when it is retried.
       - alert: FelixGroupLostRecords
         expr: increase(felix_group_lost_records_total[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: Records were deleted before a consumer group had finished them; the broker's log names the group.
+      # Brokers before 0.8.0 have only the gauges without names, here and in the next rule.
       - alert: FelixQueueNearlyFull
-        expr: felix_queue_backlog_percent >= 70
+        expr: felix_stream_backlog_percent >= 70 or (felix_queue_backlog_percent >= 70 unless on (instance) felix_stream_backlog_percent)
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: A queue is near its max-backlog-bytes, where publishes are refused; `felix-uring status --lag` names the groups.
+          summary: >-
+            A queue{{ with $labels.stream }}, {{ . }},{{ end }} is near its max-backlog-bytes, where publishes are refused;
+            `felix-uring status --lag` shows its shards and groups.
       - alert: FelixGroupDeadLetters
-        expr: felix_group_dead_letter_records > 0
+        expr: felix_consumer_group_dead_letters > 0 or (felix_group_dead_letter_records > 0 unless on (instance) felix_consumer_group_dead_letters)
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: A consumer group has dead letters; see "Bringing back dead letters" in the runbooks.
+          summary: >-
+            A consumer group{{ with $labels.group }}, {{ . }} of {{ $labels.stream }},{{ end }} has dead letters;
+            see "Bringing back dead letters" in the runbooks.
       - alert: FelixShardsWithoutQuorum
         expr: felix_shards_without_quorum > 0
         for: 15s

@@ -53,11 +53,12 @@ def main(stack, binary):
     shape = ["--nodes=3", "--replicas=3", "--json", "--", "--prewritten-segments=1"]
     cluster = spawn(stack, binary, "cluster", "up", f"--dir={work}/cluster", *shape)
     pids = {node["admin"]: node["pid"] for node in json.loads(cluster.stdout.readline())["nodes"]}
-    # Only quotas that are set have a series for the dashboard.
+    # Only quotas that are set, and queues, have a series for the dashboard.
     catalog = Path(work, "cluster/catalog.toml")
     quotas = "".join(f"{it} = 1000000000\n" for it in ("in_bytes_per_s", "out_bytes_per_s", "stored_bytes"))
     edited = catalog.with_suffix(".new")
-    edited.write_text(catalog.read_text().replace("[[tenant]]\n", f"[[tenant]]\n{quotas}connections = 100\n"))
+    text = catalog.read_text().replace("[[tenant]]\n", f"[[tenant]]\n{quotas}connections = 100\n")
+    edited.write_text(text.replace("[[stream]]\n", "[[stream]]\nkeep_for = ['g']\nmax_backlog_bytes = '1MiB'\n"))
     edited.replace(catalog)
     prometheus = start_prometheus(stack, work, list(pids))
     subprocess.run([binary, "status", "--wait", "--timeout=2m", *pids], check=True, stdout=subprocess.DEVNULL)

@@ -41,7 +41,7 @@ def total(c, column, stream=EVENTS):
 
 def fill(c, count, stream=EVENTS):
     """Leaves the numbers up to `count` in the stream, and a new group g before them."""
-    c.run(f"felix-uring group delete {stream} g --yes || true")
+    c.run(f"felix-uring group delete {stream} g --yes --force || true")
     c.run(f"felix-uring trim {stream} --all --yes; felix-uring group seek {stream} g --to latest --yes")
     c.run(publish_keyed(stream), numbers(1, count))
 

@@ -11,6 +11,7 @@ mod forwarding;
 mod lifecycle;
 mod manage;
 mod peers;
+mod queue_guards;
 mod queues;
 mod released;
 mod replication;

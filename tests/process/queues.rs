@@ -124,7 +124,7 @@ async fn every_replica_keeps_what_a_named_group_has_not_finished() {
     for (group, is_kept) in [("another", false), ("workers", true)] {
         member.group = group;
         member.poll(1, 0).await;
-        let line = format!("group delete {QUEUE_PATH} {group} --yes");
+        let line = format!("group delete {QUEUE_PATH} {group} --yes --force");
         let output = command(&brokers, leader, &line, "");
         assert_eq!(output.contains("keep-for"), is_kept, "{output}");
     }
@@ -231,7 +231,9 @@ async fn a_publish_that_waits_for_a_new_leader_is_judged_by_the_backlog() {
     member.poll(1, 0).await;
     member.ack(0).await.unwrap();
     let operator = Operator::of(&brokers);
-    operator.change(&format!("set {QUEUE_PATH} --max-backlog-bytes 10000"));
+    operator.change(&format!(
+        "set {QUEUE_PATH} --max-backlog-bytes 10000 --force"
+    ));
     eventually("the limit is lower", || {
         brokers.metric(0, "felix_queue_backlog_percent") > 150.0
     });
@@ -459,7 +461,7 @@ async fn a_group_exists_from_its_first_poll_and_lags_on_the_shards_of_other_brok
     command(
         &brokers,
         0,
-        &format!("group delete {JOBS_PATH} workers --yes"),
+        &format!("group delete {JOBS_PATH} workers --yes --force"),
         "",
     );
     for node in 0..2 {

@@ -10,16 +10,18 @@ use felix_uring_protocol::wire::client::messages::{
     GroupDelete, GroupDeleted, GroupDescribe, GroupInfo, GroupPosition, GroupSeek, StartAt,
 };
 use felix_uring_protocol::wire::client::{ErrorCode, Message};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
 use super::client::{each, lookup_error};
 use super::clock::PositionOrAge;
+use super::guard::{Findings, Guard};
 use super::letters::{Change, Chosen};
+use super::members::{Described, ask_status, table_of};
 use super::position::Position;
-use super::target::{Consent, Output, Target};
+use super::target::{Output, Target};
 use super::worker::ask_defaults;
 use super::{CommandError, Result};
-use crate::manage::listing;
 use crate::status::table;
 
 pub(super) const HELP: &str = "Examples:\n  \
@@ -36,21 +38,21 @@ pub(crate) enum Group {
     /// List the groups of a stream with their lag and dead letters
     #[command(after_help = HELP)]
     List(Target),
-    /// Show a group's position, lag, dead letters and lost records in each shard
+    /// Show a group's position, lag, backlog, last poll, next retry and oldest claim in each shard
     #[command(after_help = HELP)]
     Describe(Named),
-    /// Move a group, or create it at a position
+    /// Move a group, or create it at a position. A replay includes dead letters, but no discarded records
     #[command(after_help = HELP)]
     Seek {
         /// earliest, latest, an offset, a time with its zone, or an age such as 15m. Fails if records from there on are deleted
         #[arg(long, value_name = "POSITION")]
         to: PositionOrAge,
         #[command(flatten)]
-        consent: Consent,
+        guard: Guard,
         #[command(flatten)]
         named: Named,
     },
-    /// Print a group's dead letters with their records; with --json, as `consume --json` does
+    /// Print a group's dead letters with their records; with --json, as `consume --json` does. The broker's log has their causes
     #[command(after_help = HELP)]
     DeadLetters(Named),
     /// Deliver dead letters again, with all their attempts
@@ -59,11 +61,11 @@ pub(crate) enum Group {
     /// Remove dead letters, or with --offset any unfinished record, without delivering them
     #[command(after_help = HELP)]
     Discard(Chosen),
-    /// Forget a group's position and dead letters
+    /// Forget the position and dead letters of a group that has no members
     #[command(after_help = HELP)]
     Delete {
         #[command(flatten)]
-        consent: Consent,
+        guard: Guard,
         #[command(flatten)]
         named: Named,
     },
@@ -87,13 +89,15 @@ impl Group {
             }
             Self::Describe(named) => {
                 let describe = async |client: &Client| {
-                    let rows = named.rows(client).await?;
-                    Ok((json!({ "shards": rows }), table(&COLUMNS, &rows)))
+                    let shards = named.describe_shards(client).await?;
+                    let objects = Vec::from_iter(shards.iter().map(Described::json));
+                    let (columns, rows) = table_of(&COLUMNS, &shards);
+                    Ok((json!({ "shards": objects }), table(&columns, &rows)))
                 };
                 named.target.run(out, describe).await
             }
-            Self::Seek { to, consent, named } => {
-                let seek = async |client: &Client| named.seek(client, *to, consent).await;
+            Self::Seek { to, guard, named } => {
+                let seek = async |client: &Client| named.seek(client, *to, guard).await;
                 named.target.run(out, seek).await
             }
             Self::DeadLetters(named) => {
@@ -102,8 +106,8 @@ impl Group {
             }
             Self::Redrive(chosen) => chosen.run(Change::Redrive, out).await,
             Self::Discard(chosen) => chosen.run(Change::Discard, out).await,
-            Self::Delete { consent, named } => {
-                let delete = async |client: &Client| named.delete(client, consent).await;
+            Self::Delete { guard, named } => {
+                let delete = async |client: &Client| named.delete(client, guard).await;
                 named.target.run(out, delete).await
             }
         }
@@ -120,6 +124,10 @@ const COLUMNS: [&str; 8] = [
     "dead_letters",
     "lost",
 ];
+
+/// Deleting a group of `keep_for` does the opposite of what an operator may want: it frees no record.
+const KEPT_AFTER_DELETION: &str = "the stream's keep-for names this group, so the stream will keep all its records for it, \
+    and its next poll will begin at the oldest record. To free the records, remove the group with `cluster set --keep-for`";
 
 pub(super) async fn describe(client: &Client, shard: u32, group: &str) -> Result<GroupInfo> {
     let request = request!(
@@ -249,9 +257,19 @@ async fn list(client: &Client, shard: Option<u32>) -> Result<Output> {
     ))
 }
 
+/// What a seek does in one shard.
+#[derive(Serialize)]
+struct Move {
+    shard: u32,
+    from: Option<u64>,
+    to: u64,
+    /// The dead letters that a replay delivers again.
+    dead_letters_again: usize,
+}
+
 impl Named {
     /// Fails unless some shard has the group.
-    async fn rows(&self, client: &Client) -> Result<Vec<Value>> {
+    async fn describe_shards(&self, client: &Client) -> Result<Vec<Described>> {
         let rows = each(client.shards(self.target.shard)?, async |shard| {
             let (oldest, it) = (
                 client.bounds(shard).await.map_err(lookup_error)?.start,
@@ -263,11 +281,18 @@ impl Named {
             let position = it.committed.unwrap_or(0).max(oldest);
             let lost = listed.as_ref().map_or(0, |listed| listed.lost);
             let lag = listed.map_or(it.tail.saturating_sub(position), |listed| listed.lag);
-            let row = json!({
+            let counts = json!({
                 "shard": shard, "position": it.committed, "end": it.tail, "lag": lag,
                 "in_flight": it.in_flight, "owed": it.owed, "dead_letters": it.dead_letters, "lost": lost,
             });
-            Ok((exists, row))
+            let described = Described {
+                shard,
+                position: it.committed,
+                in_flight: it.in_flight,
+                counts,
+                status: ask_status(client, shard, &self.group, None).await?,
+            };
+            Ok((exists, described))
         })
         .await?;
         match rows.iter().any(|it| it.0) {
@@ -288,37 +313,36 @@ impl Named {
     }
 
     fn unknown(&self) -> CommandError {
+        let hint = if self.group.contains('%') {
+            ". Metrics percent-encode a group's name, but commands take it as it is"
+        } else {
+            ""
+        };
         CommandError::failed(format!(
-            "{} has no group {:?}; see `felix-uring group list`",
+            "{} has no group {:?}; see `felix-uring group list`{hint}",
             self.target.name, self.group
         ))
     }
 
-    async fn seek(&self, client: &Client, to: PositionOrAge, consent: &Consent) -> Result<Output> {
+    async fn seek(&self, client: &Client, to: PositionOrAge, guard: &Guard) -> Result<Output> {
         let shards = client.shards(self.target.shard)?;
         let position = to.dated(client, shards.start).await?.position;
         position.check_shards(&shards)?;
         let moves = each(shards, async |shard| {
-            let bounds = client.bounds(shard).await?;
-            let to = position.replay_from(client, shard, &bounds).await?;
-            Ok((
-                shard,
-                describe(client, shard, &self.group).await?.committed,
-                to,
-            ))
+            self.plan_move(client, shard, position).await
         })
         .await?;
-        let verb = if moves.iter().any(|it| it.1.is_some()) {
+        let verb = if moves.iter().any(|planned| planned.from.is_some()) {
             "move"
         } else {
             "create"
         };
-        let rows = Vec::from_iter(
-            moves
-                .iter()
-                .map(|(shard, from, to)| json!({ "shard": shard, "from": from, "to": to })),
-        );
-        let seek = each(moves, async |(shard, _, to)| {
+        let findings = self.judge_moves(client, &moves).await?;
+        let mut columns = vec!["shard", "from", "to"];
+        let has_letters = moves.iter().any(|planned| planned.dead_letters_again > 0);
+        columns.extend(has_letters.then_some("dead_letters_again"));
+        let rows = Vec::from_iter(moves.iter().map(|planned| json!(planned)));
+        let seek = each(moves, async |Move { shard, to, .. }| {
             let group = self.group.clone();
             // Retention may have moved the start while the operator read the plan.
             let start = if position == Position::Earliest {
@@ -339,18 +363,63 @@ impl Named {
             );
             Ok(client.call::<GroupPosition>(shard, &request).await?)
         });
-        consent
-            .run(
-                &self.change(verb),
-                (&["shard", "from", "to"], &rows),
-                "yes",
-                seek,
-            )
+        guard
+            .run(&self.change(verb), (&columns, &rows), findings, seek)
             .await
     }
 
-    async fn delete(&self, client: &Client, consent: &Consent) -> Result<Output> {
-        let rows = self.rows(client).await?;
+    async fn plan_move(&self, client: &Client, shard: u32, position: Position) -> Result<Move> {
+        let bounds = client.bounds(shard).await?;
+        let to = position.replay_from(client, shard, &bounds).await?;
+        let info = describe(client, shard, &self.group).await?;
+        let is_replay = to <= info.committed.unwrap_or(0).max(bounds.start);
+        let mut letters = Vec::new();
+        if is_replay && info.dead_letters > 0 {
+            letters = self.letters_of(client, shard).await?;
+        }
+        Ok(Move {
+            shard,
+            from: info.committed,
+            to,
+            dead_letters_again: letters.iter().filter(|offset| **offset >= to).count(),
+        })
+    }
+
+    async fn judge_moves(&self, client: &Client, moves: &[Move]) -> Result<Findings> {
+        let mut findings = Findings::default();
+        let with_letters = moves
+            .iter()
+            .filter(|planned| planned.dead_letters_again > 0);
+        let statuses = each(with_letters, async |planned| {
+            ask_status(client, planned.shard, &self.group, None).await
+        })
+        .await?;
+        let count: usize = moves.iter().map(|planned| planned.dead_letters_again).sum();
+        if statuses.iter().any(Option::is_none) {
+            let skipped =
+                "a broker before 0.8.0 leaves dead letters out of a replay; redrive them first";
+            findings.warnings.push(skipped.to_owned());
+        } else if count > 0 {
+            let plural = if count == 1 { "" } else { "s" };
+            findings.warnings.push(format!(
+                "the replay includes {count} dead letter{plural}; discard those that must not be delivered again first"
+            ));
+        }
+        let back = moves
+            .iter()
+            .filter(|planned| planned.from > Some(planned.to));
+        let rewinds = Vec::from_iter(back.map(|planned| (planned.shard, planned.to)));
+        if !rewinds.is_empty() && self.is_kept(client).await != Some(false) {
+            let remedy = "raise the limit with `cluster set --max-backlog-bytes` first, or replay less at a time";
+            findings
+                .check_backlog(client, &self.group, rewinds, remedy)
+                .await?;
+        }
+        Ok(findings)
+    }
+
+    async fn delete(&self, client: &Client, guard: &Guard) -> Result<Output> {
+        let shards = self.describe_shards(client).await?;
         let delete = each(client.shards(self.target.shard)?, async |shard| {
             let request = request!(
                 client,
@@ -363,31 +432,30 @@ impl Named {
             );
             Ok(client.call::<GroupDeleted>(shard, &request).await?)
         });
-        let change = self.change("delete");
-        let warnings = Vec::from_iter(self.warning_of_kept(client).await);
-        let (mut json, text) = consent
-            .run(
-                &listing(&change, &warnings),
-                (&COLUMNS, &rows),
-                "yes",
-                delete,
-            )
+        let mut findings = Findings::default();
+        findings.check_members(&shards);
+        if self.is_kept(client).await == Some(true) {
+            findings.warnings.push(KEPT_AFTER_DELETION.to_owned());
+            let moved = shards.iter().filter(|shard| shard.position > Some(0));
+            let rewinds = moved.map(|shard| (shard.shard, 0)).collect();
+            let remedy = "remove the group with `cluster set --keep-for` first";
+            findings
+                .check_backlog(client, &self.group, rewinds, remedy)
+                .await?;
+        }
+        let (columns, rows) = table_of(&COLUMNS, &shards);
+        let (mut json, text) = guard
+            .run(&self.change("delete"), (&columns, &rows), findings, delete)
             .await?;
-        json["change"] = change.into();
-        json["warnings"] = warnings.into();
+        json["shards"] = shards.iter().map(Described::json).collect();
         Ok((json, text))
     }
 
-    /// Deleting a group of `keep_for` does the opposite of what an operator may want: it frees no record. A broker that
-    /// does not say whether the stream names the group is no reason to refuse the deletion.
-    async fn warning_of_kept(&self, client: &Client) -> Option<String> {
+    /// Whether the stream's `keep_for` names the group. A broker that does not say is no reason to refuse a change.
+    async fn is_kept(&self, client: &Client) -> Option<bool> {
         let shard = self.target.shard.unwrap_or(0);
         let defaults = ask_defaults(client, &self.group, shard).await.ok()?;
-        defaults.kept.then(|| {
-            "the stream's keep-for names this group, so the stream will keep all its records for it, and its next \
-             poll will begin at the oldest record. To free the records, remove the group with `cluster set --keep-for`"
-                .to_owned()
-        })
+        Some(defaults.kept)
     }
 
     pub(super) fn change(&self, verb: &str) -> String {

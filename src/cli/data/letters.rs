@@ -25,6 +25,9 @@ const PARALLEL_READS: usize = 16;
 /// The bytes of a record that a line of the table shows.
 const SHOWN_BYTES: usize = 80;
 
+const WHERE_HISTORY_IS: &str = "when, why and at which member each failed is in the log of the broker that then led its \
+    shard; search it for \"became dead letters\"";
+
 /// A dead letter's shard and offset.
 type Letter = (u32, u64);
 
@@ -73,7 +76,7 @@ impl Named {
         Ok(letters)
     }
 
-    async fn letters_of(&self, client: &Client, shard: u32) -> Result<Vec<u64>> {
+    pub(super) async fn letters_of(&self, client: &Client, shard: u32) -> Result<Vec<u64>> {
         let request = request!(
             client,
             GroupDeadLetters {
@@ -90,6 +93,9 @@ impl Named {
     /// Prints each dead letter as its record arrives, since all together may not fit into memory.
     pub(super) async fn print_letters(&self, client: &Client, out: &mut dyn Write) -> Result<()> {
         let letters = self.letters(client).await?;
+        if !letters.is_empty() {
+            let _ = writeln!(std::io::stderr(), "{WHERE_HISTORY_IS}");
+        }
         let format = Format::of(client, self.target.json).await?;
         let offset_width = letters.iter().map(|it| it.1.to_string().len()).max();
         let offset_width = offset_width.unwrap_or(0).max("OFFSET".len());

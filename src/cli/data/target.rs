@@ -54,7 +54,7 @@ impl Target {
 pub(crate) struct Consent {
     /// Say what would change, and change nothing
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
     /// Do not ask; needed without a terminal
     #[arg(long)]
     yes: bool,

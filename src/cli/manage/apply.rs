@@ -36,6 +36,9 @@ pub(crate) struct Apply {
     /// Trust the file's keys and issuers although they were removed; with --prune, also lift the revocations that it lacks
     #[arg(long)]
     restore_access: bool,
+    /// Go ahead although a queue's backlog would then be at its limit, so that publishes are refused
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     admins: Admins,
     #[command(flatten)]
@@ -84,6 +87,7 @@ impl Apply {
             first: &view,
         };
         let (whole, changed) = planner.plan_all(items(&view, &file))?;
+        self.consent.heed(&whole, self.force)?;
         if !changed.is_empty() && self.consent.confirm(&whole)? {
             planner.write(&store, &changed).map_err(|error| {
                 CommandError::new(
@@ -184,6 +188,7 @@ impl Planner<'_> {
             if plan.password.is_some() {
                 whole.password = Some("delete".to_owned());
             }
+            whole.objections.extend_from_slice(&plan.objections);
             whole.goals.extend_from_slice(&plan.goals);
             if !plan.steps.is_empty() {
                 changed.push(Change { item, shown: plan });

@@ -363,6 +363,9 @@ pub(crate) struct Set {
     admins: Admins,
     #[command(flatten)]
     consent: Consent,
+    /// Go ahead although a queue's backlog would then be at its limit, so that publishes are refused
+    #[arg(long)]
+    force: bool,
     /// Fixed for the life of the name; accepted only to say what to do instead
     #[arg(long, hide = true)]
     shards: Option<String>,
@@ -393,11 +396,13 @@ impl Set {
             "give at least one setting: the planner's limits for `cluster`, the others for a tenant, stream or cache",
         )?;
         let effects = Effects::new(&self.admins);
-        self.consent.run(
-            out,
-            |view| self.plan(view, &effects),
-            |view| self.declaration.pending(view),
-        )
+        let plan = |view: &View| {
+            let plan = self.plan(view, &effects)?;
+            self.consent.heed(&plan, self.force)?;
+            Ok(plan)
+        };
+        self.consent
+            .run(out, plan, |view| self.declaration.pending(view))
     }
 
     fn explain_fixed_width(&self) -> Result<String> {

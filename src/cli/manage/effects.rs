@@ -2,10 +2,11 @@
 //!
 //! Each question is asked at most once, and only if a plan needs it.
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use felix_uring_engine::shared::backlog::BacklogQuestion;
 use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::guard::Limits;
@@ -13,6 +14,7 @@ use felix_uring_protocol::ids::ShardKind;
 use felix_uring_server::admin::health::items;
 use serde_json::Value;
 
+use super::backlog::{self, Backlogs};
 use super::brokers::{Admins, Logs, NEXT_LISTING, text};
 
 /// How far this host's clock may be ahead of the brokers' and still be used. Tokens have the same leeway.
@@ -35,6 +37,7 @@ pub(super) struct Effects<'a> {
     defaults: OnceCell<Limits>,
     logs: OnceCell<Logs>,
     lags: OnceCell<Lags>,
+    backlogs: RefCell<BTreeMap<BacklogQuestion, Backlogs>>,
     clock: OnceCell<Clock>,
 }
 
@@ -65,12 +68,19 @@ impl<'a> Effects<'a> {
             defaults: OnceCell::new(),
             logs: OnceCell::new(),
             lags: OnceCell::new(),
+            backlogs: RefCell::default(),
             clock: OnceCell::new(),
         }
     }
 
     pub(super) fn logs(&self, view: &View) -> &Logs {
         self.logs.get_or_init(|| self.admins.logs(view))
+    }
+
+    pub(super) fn backlogs(&self, view: &View, question: BacklogQuestion) -> Backlogs {
+        let mut known = self.backlogs.borrow_mut();
+        let ask = |question: &_| backlog::ask(self.admins, view, question);
+        known.entry(question).or_insert_with_key(ask).clone()
     }
 
     /// Of each limit, the default that keeps most; `None` if that may be the one of a broker that does not tell.

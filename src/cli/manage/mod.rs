@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 mod apply;
+mod backlog;
 mod brokers;
 pub(crate) mod client_ports;
 mod declare;
@@ -30,6 +31,7 @@ use std::io::Write;
 use clap::Subcommand;
 
 use super::exit::{CommandError, Exit};
+pub(super) use backlog::some_shards;
 pub(super) use declare::one_of;
 pub(super) use session::{announce, ask, listing, seconds};
 pub(super) use tenant::describe_quotas;

@@ -160,6 +160,8 @@ pub(super) struct Plan {
     pub details: Vec<String>,
     /// The effects that delete records, endanger them or widen access. The details tell of them too.
     pub warnings: Vec<String>,
+    /// Those of the warnings that refuse the change unless it is forced.
+    pub objections: Vec<String>,
     /// A transaction is sent only if those before it were applied whole.
     pub steps: Vec<Step>,
     /// To be typed in place of "yes", because data is given up.
@@ -495,6 +497,14 @@ impl Access {
 }
 
 impl Consent {
+    /// Fails with the plan's objections, unless it is forced. A dry run only shows them.
+    pub(super) fn heed(&self, plan: &Plan, is_forced: bool) -> Result<()> {
+        if is_forced || self.dry_run {
+            return Ok(());
+        }
+        refuse_any(Exit::Failed, "nothing was changed:", &plan.objections)
+    }
+
     /// Returns whether to go ahead, which a dry run does not.
     pub(super) fn confirm(&self, plan: &Plan) -> Result<bool> {
         if self.dry_run {

@@ -12,6 +12,7 @@ use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::catalog::queue::{group_warning, queue_of_spec};
 use felix_uring_protocol::ids::{Generation, ShardId};
 
+use super::backlog::note_refusals;
 use super::effects::Effects;
 use super::moves::{aim, is_moving};
 use super::queue::{released_groups, requirement};
@@ -126,6 +127,8 @@ pub(super) fn change(
         )]);
     }
     note_deletions(&mut plan, view, name, spec, effects);
+    let queue = queue_of_spec(spec);
+    note_refusals(&mut plan, view, name, &queue_of_spec(old), &queue, effects);
     if usize::from(spec.replicas) < 3 && old.replicas >= 3 {
         plan.details.push(
             "with fewer than 3 replicas its shards have no majority once a broker is lost"

@@ -191,7 +191,18 @@ pub(super) fn lag_text(lag: &Value) -> String {
             "followers",
             &["shard", "node", "state", "offset", "lag_records"],
         ),
-        ("groups", &["shard", "group", "offset", "lag_records"]),
+        (
+            "groups",
+            &[
+                "shard",
+                "group",
+                "offset",
+                "lag_records",
+                "dead_letters",
+                "backlog_bytes",
+                "max_backlog_bytes",
+            ],
+        ),
         (
             "subscribers",
             &[

@@ -16,6 +16,8 @@ impl<H: Host> EventLoop<H> {
         let listing = match inspection {
             Inspection::Shard(view) => return self.inspect_shard(shard, view),
             Inspection::Subscriptions(listing) => listing,
+            // The groups fill it in.
+            Inspection::Group(_) => return,
         };
         if listing.is_collecting(self.cx.settings.cores) {
             self.clients.subscriptions().list(&self.cx, listing);

@@ -22,8 +22,9 @@ pub(crate) const REPORT_PERIOD: Duration = Duration::from_secs(5);
 const SIGHTING_LASTS: Duration = Duration::from_secs(30);
 /// The most sightings that a broker keeps. Further groups lag only in the shards that they have polled.
 const MAX_SIGHTINGS: usize = 1 << 18;
-/// The most groups that a scrape names, and the most bytes of their labels. Each group has two series.
-const MAX_NAMED_GROUPS: usize = 1000;
+/// The most groups that a scrape names, and the most bytes of their labels; the same again for streams. Each group has up
+/// to three series.
+const MAX_NAMED: usize = 1000;
 const MAX_LABEL_BYTES: usize = 256 << 10;
 
 /// A group in the shards of one stream that a core or a broker leads.
@@ -32,11 +33,13 @@ pub(crate) struct GroupFigures {
     pub lag: u64,
     /// Of its oldest unfinished record; `None` until that has been read.
     pub age_s: Option<u64>,
+    pub dead_letters: u64,
 }
 
 impl GroupFigures {
     pub(crate) fn add(&mut self, other: Self) {
         self.lag += other.lag;
+        self.dead_letters += other.dead_letters;
         self.age_s = self.age_s.max(other.age_s);
     }
 }
@@ -48,6 +51,8 @@ pub(crate) struct CoreGroups {
     /// The groups that the core's shards have, in streams of several shards, and the first shards of those streams.
     pub names: GroupNames,
     pub named_streams: Vec<Arc<ShardId>>,
+    /// For each stream with a limit, its first shard and how full its fullest shard on this core is.
+    pub backlog_percents: Vec<(Arc<ShardId>, u64)>,
 }
 
 #[derive(Debug)]
@@ -208,50 +213,117 @@ impl GroupDirectory {
                 sums.entry((stream, group)).or_default().add(*figures);
             }
         }
-        let mut groups = Vec::from_iter(sums);
-        groups.sort_by_key(|(_, figures)| Reverse(figures.lag));
+        let groups = worst_first(Vec::from_iter(sums));
 
-        let mut lags = head("felix_consumer_group_lag_records", LAG_HELP);
-        let mut ages = head("felix_consumer_group_oldest_age_seconds", AGE_HELP);
+        let mut lags = Family::new("felix_consumer_group_lag_records", LAG_HELP);
+        let mut ages = Family::new("felix_consumer_group_oldest_age_seconds", AGE_HELP);
+        let mut letters = Family::new("felix_consumer_group_dead_letters", LETTERS_HELP);
         let mut unnamed = groups.len();
-        let mut label_bytes = 0;
-        for ((stream, group), figures) in groups.into_iter().take(MAX_NAMED_GROUPS) {
-            let labels = labels(stream, group);
-            label_bytes += labels.len();
-            if label_bytes > MAX_LABEL_BYTES {
-                break;
-            }
+        let labelled = groups.into_iter().map(|((stream, group), figures)| {
+            let group = utf8_percent_encode(group, ESCAPED);
+            (format!("{},group=\"{group}\"", labels(stream)), figures)
+        });
+        for (labels, figures) in within_bounds(labelled) {
             unnamed -= 1;
-            let lag = figures.lag;
-            // Writing to a String cannot fail.
-            let _ = writeln!(lags, "felix_consumer_group_lag_records{{{labels}}} {lag}");
-            if let Some(age_s) = figures.age_s.or((lag == 0).then_some(0)) {
-                let _ = writeln!(
-                    ages,
-                    "felix_consumer_group_oldest_age_seconds{{{labels}}} {age_s}"
-                );
+            lags.add(&labels, figures.lag);
+            if let Some(age_s) = figures.age_s.or((figures.lag == 0).then_some(0)) {
+                ages.add(&labels, age_s);
+            }
+            if figures.dead_letters > 0 {
+                letters.add(&labels, figures.dead_letters);
             }
         }
-        let unnamed_head = head("felix_consumer_groups_unnamed", UNNAMED_HELP);
-        format!("{lags}{ages}{unnamed_head}felix_consumer_groups_unnamed {unnamed}\n")
+        let unnamed_head = Family::new("felix_consumer_groups_unnamed", UNNAMED_HELP);
+        let families = [lags, ages, letters, backlogs(&cores), unnamed_head];
+        let text = String::from_iter(families.map(|family| family.text));
+        format!("{text}felix_consumer_groups_unnamed {unnamed}\n")
     }
+}
+
+/// Sorts groups by the highest place that they have in lag, age or dead letters. A group that is stuck at one old
+/// record is then named beside a thousand busy ones.
+fn worst_first<K>(groups: Vec<(K, GroupFigures)>) -> Vec<(K, GroupFigures)> {
+    let measures: [fn(&GroupFigures) -> u64; 3] = [
+        |figures| figures.lag,
+        |figures| figures.age_s.unwrap_or(0),
+        |figures| figures.dead_letters,
+    ];
+    let mut placed = Vec::from_iter(groups.into_iter().map(|group| (usize::MAX, group)));
+    // The sort is stable, so groups that are equal in a measure keep the order of their lags.
+    for measure in measures {
+        placed.sort_by_key(|(_, (_, figures))| Reverse(measure(figures)));
+        for (place, (best, (_, figures))) in placed.iter_mut().enumerate() {
+            if measure(figures) > 0 {
+                *best = place.min(*best);
+            }
+        }
+    }
+    placed.sort_by_key(|(best, _)| *best);
+    placed.into_iter().map(|(_, group)| group).collect()
+}
+
+fn backlogs(cores: &[Arc<CoreGroups>]) -> Family {
+    let mut fullest = BTreeMap::<_, u64>::new();
+    for (stream, percent) in cores.iter().flat_map(|core| &core.backlog_percents) {
+        let known = fullest.entry(stream).or_default();
+        *known = (*known).max(*percent);
+    }
+    let mut streams = Vec::from_iter(fullest);
+    streams.sort_by_key(|(_, percent)| Reverse(*percent));
+    let labelled = streams
+        .into_iter()
+        .map(|(stream, percent)| (labels(stream), percent));
+    let mut family = Family::new("felix_stream_backlog_percent", BACKLOG_HELP);
+    for (labels, percent) in within_bounds(labelled) {
+        family.add(&labels, percent);
+    }
+    family
+}
+
+/// The first series, as far as a scrape has room for their labels.
+fn within_bounds<T>(
+    series: impl Iterator<Item = (String, T)>,
+) -> impl Iterator<Item = (String, T)> {
+    let mut label_bytes = 0;
+    series.take(MAX_NAMED).take_while(move |(labels, _)| {
+        label_bytes += labels.len();
+        label_bytes <= MAX_LABEL_BYTES
+    })
 }
 
 const LAG_HELP: &str =
     "A group's lag, summed over the shards of its stream that this broker leads.";
 const AGE_HELP: &str = "The age of the oldest event that counts in that lag.";
-const UNNAMED_HELP: &str = "Groups that these two metrics leave out, because others lag more.";
+const LETTERS_HELP: &str = "A group's dead letters in those shards, if it has any.";
+const BACKLOG_HELP: &str =
+    "The backlog of a stream's fullest shard led here, as a percentage of its max-backlog-bytes.";
+const UNNAMED_HELP: &str =
+    "Groups that these metrics leave out, because others are further behind.";
 
-fn head(name: &str, help: &str) -> String {
-    format!("# HELP {name} {help}\n# TYPE {name} gauge\n")
+/// The text of one gauge.
+struct Family {
+    name: &'static str,
+    text: String,
+}
+
+impl Family {
+    fn new(name: &'static str, help: &str) -> Self {
+        let text = format!("# HELP {name} {help}\n# TYPE {name} gauge\n");
+        Self { name, text }
+    }
+
+    fn add(&mut self, labels: &str, value: u64) {
+        // Writing to a String cannot fail.
+        let _ = writeln!(self.text, "{}{{{labels}}} {value}", self.name);
+    }
 }
 
 /// The names are percent-encoded as in commands, which makes them valid label values.
-fn labels(stream: &ShardId, group: &str) -> String {
-    let escaped = |name| utf8_percent_encode(name, ESCAPED);
-    let [tenant, namespace, stream] = stream.names().map(escaped);
-    let group = escaped(group);
-    format!("tenant=\"{tenant}\",namespace=\"{namespace}\",stream=\"{stream}\",group=\"{group}\"")
+fn labels(stream: &ShardId) -> String {
+    let [tenant, namespace, stream] = stream
+        .names()
+        .map(|name| utf8_percent_encode(name, ESCAPED));
+    format!("tenant=\"{tenant}\",namespace=\"{namespace}\",stream=\"{stream}\"")
 }
 
 /// The metrics of each group, as Prometheus text.
@@ -270,6 +342,7 @@ mod tests {
             let figures = |lag| GroupFigures {
                 lag,
                 age_s: Some(core.into()),
+                dead_letters: 0,
             };
             let groups = (1..).zip(names.clone());
             let groups = groups.map(|(lag, name)| (Arc::from(name), figures(lag)));
@@ -289,6 +362,24 @@ mod tests {
         assert!(text.contains("group=\"g1200\"} 2\n"));
         assert!(!text.contains("group=\"g200\""));
         assert!(text.ends_with("felix_consumer_groups_unnamed 200\n"));
+    }
+
+    #[test]
+    fn a_group_with_one_old_record_or_dead_letter_ranks_with_those_that_lag_most() {
+        let figures = |lag, age_s, dead_letters| GroupFigures {
+            lag,
+            age_s: Some(age_s),
+            dead_letters,
+        };
+        let mut groups = vec![("busy", figures(500, 1, 0)); 2 * MAX_NAMED];
+        groups.extend([("stuck", figures(1, 9000, 0)), ("failed", figures(0, 0, 1))]);
+        let first = Vec::from_iter(
+            worst_first(groups)
+                .into_iter()
+                .take(3)
+                .map(|(name, _)| name),
+        );
+        assert!(first.contains(&"stuck") && first.contains(&"failed"));
     }
 
     #[test]

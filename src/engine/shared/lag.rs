@@ -60,6 +60,9 @@ pub struct GroupLag {
     /// With the redriven records that the position has passed.
     pub lag_records: u64,
     pub dead_letters: u64,
+    /// The shard's backlog and its limit, if the stream has one and keeps its records for this group.
+    pub backlog_bytes: Option<u64>,
+    pub max_backlog_bytes: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -137,7 +140,7 @@ pub fn merge(node_id: &str, parts: &[Arc<CoreLag>]) -> Value {
     let mut groups: Vec<_> = parts.iter().flat_map(|part| &part.groups).collect();
     let mut subscribers: Vec<_> = parts.iter().flat_map(|part| &part.subscribers).collect();
     followers.sort_by_key(|it| (it.rank(), &it.shard));
-    groups.sort_by_key(|it| (Reverse(it.lag_records), &it.shard));
+    groups.sort_by_key(|it| (Reverse((it.lag_records, it.dead_letters)), &it.shard));
     subscribers.sort_by_cached_key(|it| Reverse((lag_of(it), it.queued_bytes)));
     let slowest = subscribers.iter().take(MAX_SUBSCRIBERS).map(|it| json!({
             "shard": format!("{:#}", it.shard), "subject": it.grant.as_ref().map(|grant| &grant.sub),

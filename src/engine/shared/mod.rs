@@ -2,6 +2,7 @@
 //! etcd. The admin port reads it. No record passes through it.
 
 mod agreement;
+pub mod backlog;
 mod disk_pace;
 pub(crate) mod groups;
 mod inquiries;

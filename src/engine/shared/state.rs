@@ -18,6 +18,7 @@ use felix_uring_protocol::catalog::guard::{PeerDirectories, Progress};
 use felix_uring_protocol::ids::{Generation, ShardId};
 use serde_json::{Value, json};
 
+use super::backlog::BacklogInquiry;
 use super::inquiries::Inquiries;
 use super::lag::{CoreSizes, FollowerLag, Inquiry, LagInquiry};
 use super::space::ShortDisk;
@@ -94,6 +95,7 @@ pub struct SharedState {
     pub routing: super::routing::Routing,
     inquiries: Mutex<Inquiries>,
     lag: Mutex<LagInquiry>,
+    backlog: Mutex<BacklogInquiry>,
     sizes: Mutex<Inquiry<CoreSizes>>,
     logs: Mutex<Inquiry<Vec<(String, Value)>>>,
     pub usage: super::usage::Usage,
@@ -158,6 +160,7 @@ impl SharedState {
             routing: Default::default(),
             inquiries: Mutex::default(),
             lag: Mutex::default(),
+            backlog: Mutex::default(),
             disks: OnceLock::new(),
             cpus: OnceLock::new(),
             agreement: Arc::default(),
@@ -356,6 +359,11 @@ impl SharedState {
 
     pub fn lag(&self) -> MutexGuard<'_, LagInquiry> {
         lock(&self.lag)
+    }
+
+    #[doc(hidden)]
+    pub fn backlog(&self) -> MutexGuard<'_, BacklogInquiry> {
+        lock(&self.backlog)
     }
 
     pub fn sizes(&self) -> MutexGuard<'_, Inquiry<CoreSizes>> {

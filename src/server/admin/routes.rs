@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use felix_uring_engine::shared::backlog::BacklogQuestion;
 use felix_uring_protocol::backup::CatalogDigests;
 use felix_uring_protocol::catalog::RouteTable;
 use felix_uring_protocol::catalog::etcd::health::CAUSES;
@@ -28,6 +29,15 @@ pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
         return match state.inquiries().ask(shard) {
             Some(log) => ok(&json!({ "node_id": state.info().node_id, "log": log })),
             None => pending("the shard's core has been asked; ask again within a second\n"),
+        };
+    }
+    if let Some(question) = BacklogQuestion::of_path(path) {
+        let shards = state
+            .backlog()
+            .ask(question, state.info().cores, Instant::now());
+        return match shards {
+            Some(shards) => ok(&json!({ "node_id": state.info().node_id, "shards": shards })),
+            None => pending(CORES_ASKED),
         };
     }
     match path {

@@ -31,7 +31,7 @@ async fn a_restored_queue_keeps_its_settings_and_its_expired_jobs() {
     for payload in ["a", "b", "c"] {
         stream.must_publish("jobs", payload).await;
     }
-    operator.change("set stream/t1/default/jobs --max-backlog-bytes 1 --group-order shard");
+    operator.change("set stream/t1/default/jobs --max-backlog-bytes 1 --group-order shard --force");
     next_second().await;
     next_second().await;
 

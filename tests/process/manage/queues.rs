@@ -34,6 +34,7 @@ fn each_setting_can_be_given_changed_and_removed() {
         ("--max-backlog-bytes 1MiB", "without keep_for"),
         ("--keep-for a,,b", "1 to 512 bytes"),
         ("--group-retry-delays 1s,13h", "0s to 12h"),
+        ("--group-retry-delays 2s\t30s\t5m", "with commas"),
         ("--group-max-attempts 0", "1 to 1000000"),
         ("--group-visibility-timeout 30", "100ms to 12h"),
     ] {

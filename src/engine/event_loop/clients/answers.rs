@@ -88,7 +88,7 @@ impl Parked {
                 origin: request.origin,
                 class: request.class,
                 bytes: 0,
-                is_paced: request.op.is_poll() || request.room.is_large(),
+                is_paced: request.op.task.is_poll() || request.room.is_large(),
                 room: request.room,
             },
         }

@@ -249,6 +249,7 @@ impl<H: Host> Stream<'_, H> {
             | Query::Commit
             | Query::Trim
             | Query::Groups
+            | Query::GroupStatus(_)
             | Query::LogStart
             | Query::Time(..) => (Room::default(), 0),
         };
@@ -308,6 +309,11 @@ impl Clients {
         }
         if let Query::Groups = request.query {
             return self.respond(cx, origin, bytes, |it| it.answer_groups(&request, reply));
+        }
+        if let Query::GroupStatus(group) = &request.query {
+            return self.respond(cx, origin, bytes, |stream| {
+                stream.answer_group_status(&request, group, reply)
+            });
         }
         if let Query::LogStart = request.query {
             return self.respond(cx, origin, bytes, |stream| {

@@ -1,6 +1,6 @@
 //! The authentication of one stream.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,12 +13,14 @@ use felix_uring_protocol::catalog::StreamRoute;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::client_code::of_route_refusal;
+use felix_uring_protocol::machines::group::members::Caller;
 use felix_uring_protocol::machines::ownership::RouteRefusal;
 use felix_uring_protocol::wire::client::{
     ErrorCode, Features, Flags, Refusal, Request, ServerOffer,
 };
 use felix_uring_protocol::wire::internal::Credential;
 
+use super::Connection;
 use super::stream::Stream;
 use crate::event_loop::context::Timer;
 use crate::event_loop::forwarding::Sender;
@@ -44,9 +46,21 @@ pub(super) struct Identity {
     pub sender: Rc<Sender>,
     /// The first shard of the stream to which it was last allowed to publish. It is compared by its address.
     last_stream: RefCell<Option<Arc<ShardId>>>,
+    caller: OnceCell<Arc<Caller>>,
 }
 
 impl Identity {
+    /// The client as consumer groups know it. `conn` is the connection on which it has authenticated.
+    pub(super) fn caller(&self, conn: &Connection) -> Arc<Caller> {
+        Arc::clone(self.caller.get_or_init(|| {
+            Arc::new(Caller {
+                subject: self.grant.sub.clone(),
+                address: conn.remote,
+                connection: Arc::downgrade(&conn.presence),
+            })
+        }))
+    }
+
     /// Comes before any lookup, so that a token learns nothing of what it may not use.
     pub(super) fn authorize(&self, action: Action, resource: Resource<'_>) -> Result<(), Refusal> {
         match self.grant.allows(action, &resource) {
@@ -199,6 +213,7 @@ fn identity_of(
             grant,
             issue,
             last_stream: RefCell::default(),
+            caller: OnceCell::new(),
         })),
         Err(_) => Err(AuthError::Malformed.into()),
     }

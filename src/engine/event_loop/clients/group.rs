@@ -34,8 +34,8 @@ use super::auth::Identity;
 use super::requests::{found, shard_at};
 use super::stream::Stream;
 use crate::event_loop::context::{
-    self, ClientGroup, ClientQuery, Context, Failure, GroupWork, Query, Reply, Response, Room,
-    Waiter, Work,
+    self, ClientGroup, ClientQuery, Context, Failure, GroupTask, GroupWork, Query, Reply, Response,
+    Room, Waiter, Work,
 };
 use crate::event_loop::host::Host;
 
@@ -48,7 +48,7 @@ struct Parsed {
     group: String,
     request_id: u64,
     action: Action,
-    op: GroupWork,
+    op: GroupTask,
 }
 
 /// Splits a message into what all of them have and its operation.
@@ -62,7 +62,7 @@ macro_rules! parsed {
             group: $m.group,
             request_id: $m.request_id,
             action: Action::$action,
-            op: GroupWork::from($op),
+            op: GroupTask::from($op),
         }
     };
 }
@@ -136,13 +136,21 @@ impl Parsed {
                 parsed!(
                     request,
                     GroupConsume,
-                    GroupWork::Probe { probe, visibility }
+                    GroupTask::Probe { probe, visibility }
                 )
             }
             _ => return Err(invalid("not a group request")),
         };
         Ok(parsed)
     }
+}
+
+pub(super) fn check_group_name(name: &str) -> Result<(), Refusal> {
+    if name.is_empty() || name.len() > MAX_GROUP_NAME_BYTES {
+        let why = format!("a group's name has 1 to {MAX_GROUP_NAME_BYTES} bytes");
+        return Err(invalid(why));
+    }
+    Ok(())
 }
 
 fn member(principal: &str, consumer: &str, session: u64) -> Result<Member, Refusal> {
@@ -175,7 +183,7 @@ impl<H: Host> Stream<'_, H> {
         identity: &Identity,
         m: GroupRelease,
     ) -> Result<(), Refusal> {
-        let release = GroupWork::Release {
+        let release = GroupTask::Release {
             offset: m.offset,
             attempts: m.attempts,
         };
@@ -189,7 +197,7 @@ impl<H: Host> Stream<'_, H> {
         identity: &Identity,
         m: GroupSkip,
     ) -> Result<(), Refusal> {
-        let parsed = parsed!(m, GroupManage, GroupWork::Skip { offset: m.offset });
+        let parsed = parsed!(m, GroupManage, GroupTask::Skip { offset: m.offset });
         self.start_group(routes, identity, Requested::OneShotAtLeader, parsed)
     }
 
@@ -240,17 +248,14 @@ impl<H: Host> Stream<'_, H> {
         identity.authorize(m.action, resource)?;
         let route = found(routes.stream(&m.tenant_id, &m.namespace, &m.stream))?;
         let shard = shard_at(route, m.shard)?;
-        if m.group.is_empty() || m.group.len() > MAX_GROUP_NAME_BYTES {
-            let why = format!("a group's name has 1 to {MAX_GROUP_NAME_BYTES} bytes");
-            return Err(invalid(why));
-        }
+        check_group_name(&m.group)?;
         if self.redirect(class, shard) {
             return Ok(());
         }
         let features = self.state.session.offer().features();
         let room = if m.op.is_poll() && self.state.poll.is_none() {
             Room::unreserved()
-        } else if m.op.is_poll() || matches!(m.op, GroupWork::Op(GroupOp::ListDead)) {
+        } else if m.op.is_poll() || matches!(m.op, GroupTask::Op(GroupOp::ListDead)) {
             self.reserve(USUAL_ANSWER_BYTES)
         } else {
             Room::default()
@@ -264,7 +269,10 @@ impl<H: Host> Stream<'_, H> {
             features,
             room,
             group: Arc::from(m.group),
-            op: m.op,
+            op: GroupWork {
+                task: m.op,
+                caller: identity.caller(self.conn),
+            },
             taken_at: self.cx.now,
         }));
         Ok(())
@@ -319,8 +327,8 @@ impl<H: Host> Stream<'_, H> {
 
     pub(super) fn send_group(&mut self, taken: Box<ClientGroup>) {
         let (mut op, route) = (taken.op.clone(), self.cx.routes.shard(&taken.shard));
-        let is_poll = op.is_poll();
-        if let GroupWork::Op(GroupOp::Poll(poll)) = &mut op {
+        let is_poll = op.task.is_poll();
+        if let GroupTask::Op(GroupOp::Poll(poll)) = &mut op.task {
             // A poll does not hold on to much room while it waits.
             poll.wait = if taken.room.is_large() {
                 Duration::ZERO
@@ -343,7 +351,7 @@ impl<H: Host> Stream<'_, H> {
 }
 
 fn wait_left(cx: &Context<impl Host>, request: &ClientGroup) -> Duration {
-    let GroupWork::Op(GroupOp::Poll(poll)) = &request.op else {
+    let GroupTask::Op(GroupOp::Poll(poll)) = &request.op.task else {
         return Duration::ZERO;
     };
     let wait = poll.wait.min(cx.settings.groups.longest_wait);

@@ -141,6 +141,7 @@ fn shard_at_leader<'r>(routes: &'r RouteTable, message: &Inbound) -> Option<&'r 
             LaterRequest::LogStart(m) => numbered!(m),
             LaterRequest::GroupRelease(m) => numbered!(m),
             LaterRequest::GroupSkip(m) => numbered!(m),
+            LaterRequest::GroupStatus(m) => numbered!(m),
             LaterRequest::Clock(_) | LaterRequest::GroupDefaults(_) => None,
         },
     }

@@ -14,6 +14,7 @@ mod batch;
 mod cache;
 mod events;
 mod group;
+mod group_status;
 mod hand_over;
 mod held;
 mod inspect;
@@ -32,6 +33,7 @@ mod watch;
 
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_protocol::catalog::{NameMap, NameSet};
@@ -86,6 +88,8 @@ struct Connection {
     session: ConnectionSession,
     /// Unique among the connections of all cores.
     serial: u64,
+    /// Lives as long as the connection, which tells the consumer groups whether a member is still there.
+    presence: Arc<()>,
     /// Of the stream that authenticated last: the others mostly show the same token.
     last_identity: Option<Rc<Identity>>,
     access: access::ConnectionAccess,
@@ -145,6 +149,7 @@ impl Clients {
             remote,
             session,
             serial: u64::from(cx.index) << 48 | self.accepted,
+            presence: Arc::new(()),
             last_identity: None,
             access: access::ConnectionAccess::default(),
             admissions: Vec::new(),

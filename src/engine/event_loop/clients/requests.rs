@@ -55,6 +55,7 @@ impl<H: Host> Stream<'_, H> {
             }
             LaterRequest::GroupRelease(claim) => self.release_claim(routes, identity, claim),
             LaterRequest::GroupSkip(skip) => self.skip_record(routes, identity, skip),
+            LaterRequest::GroupStatus(query) => self.ask_group_status(routes, identity, &query),
             LaterRequest::GroupDefaults(query) => {
                 self.answer_group_defaults(routes, identity, &query)
             }

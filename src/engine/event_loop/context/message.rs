@@ -10,10 +10,12 @@ use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::cache::watch::{Held, WatchFilter};
 use felix_uring_protocol::machines::cache::{CacheFailure, CacheLog, CacheReply, CacheRequest};
+use felix_uring_protocol::machines::group::members::Caller;
 use felix_uring_protocol::machines::group::{GroupOp, GroupRefusal, GroupReply, Probe};
 use felix_uring_protocol::machines::outcome::Appended;
 use felix_uring_protocol::machines::replication::{ReplicaLogKey, ReplicateAnswer, ReplicateBody};
 use felix_uring_protocol::machines::stream::{Produced, Sequenced, StateAt};
+use felix_uring_protocol::wire::client::group_status::GroupStatusView;
 use felix_uring_protocol::wire::client::later::CountedGroup;
 use felix_uring_protocol::wire::client::messages::{
     InspectedSubscription, ShardInspection, SubscriptionCursor, SubscriptionFilter,
@@ -107,9 +109,16 @@ impl Request {
     }
 }
 
-/// A request to a consumer group. [`GroupOp`] is public, and so cannot grow.
+/// A client's request to a consumer group.
 #[derive(Debug, Clone)]
-pub enum GroupWork {
+pub struct GroupWork {
+    pub task: GroupTask,
+    pub caller: Arc<Caller>,
+}
+
+/// [`GroupOp`] is public, and so cannot grow.
+#[derive(Debug, Clone)]
+pub enum GroupTask {
     Op(GroupOp),
     Release {
         offset: u64,
@@ -124,9 +133,13 @@ pub enum GroupWork {
         probe: Probe,
         visibility: std::time::Duration,
     },
+    /// Its reply is an [`Inspection::Group`].
+    Status {
+        rewind_to: Option<u64>,
+    },
 }
 
-impl From<GroupOp> for GroupWork {
+impl From<GroupOp> for GroupTask {
     fn from(op: GroupOp) -> Self {
         match op {
             GroupOp::Poll(poll)
@@ -139,7 +152,7 @@ impl From<GroupOp> for GroupWork {
     }
 }
 
-impl GroupWork {
+impl GroupTask {
     pub(crate) fn is_poll(&self) -> bool {
         matches!(self, Self::Op(GroupOp::Poll(_)) | Self::Probe { .. })
     }
@@ -337,6 +350,7 @@ pub enum WatchRead {
 pub enum Inspection {
     Shard(Box<ShardInspection>),
     Subscriptions(Box<Listing>),
+    Group(Box<GroupStatusView>),
 }
 
 /// Goes round all cores twice: for their subscribers, then for the ends of their logs.

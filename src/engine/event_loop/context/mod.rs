@@ -51,8 +51,8 @@ pub(super) use failure::{Failure, FullBacklog};
 pub(super) use gather::BatchWaiter;
 pub use message::{Control, CoreMessage};
 pub(super) use message::{
-    GroupWork, Inspection, Listing, Read, ReadRequest, Reply, Request, Response, SharedBatches,
-    StreamOp, StreamReply, TrimOp, TrimReply, WatchRead, Work, of_public,
+    GroupTask, GroupWork, Inspection, Listing, Read, ReadRequest, Reply, Request, Response,
+    SharedBatches, StreamOp, StreamReply, TrimOp, TrimReply, WatchRead, Work, of_public,
 };
 pub(super) use meters::{Admission, Meter, Throttled};
 pub(super) use publishers::Publishers;

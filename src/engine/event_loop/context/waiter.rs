@@ -174,6 +174,8 @@ pub(crate) enum Query {
     Commit,
     Trim,
     Groups,
+    /// Of the group with this name.
+    GroupStatus(Arc<str>),
     LogStart,
     /// The key, and then where its value is.
     State(Arc<str>, Option<StateAt>),

@@ -13,6 +13,7 @@ use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::machines::stream::Label;
 use storage_uring::{LogRef, ReadBatch};
 
+use super::sizes::Sizes;
 use super::{Context, Host, Storage};
 use crate::event_loop::context::{ReadResult, Reader};
 
@@ -25,6 +26,8 @@ pub(crate) struct Ages {
     /// The logs that have records to read, each once.
     queue: VecDeque<LogRef>,
     reads: usize,
+    /// Its reads come back the same way.
+    pub(super) sizes: Sizes,
 }
 
 #[derive(Default)]
@@ -123,6 +126,9 @@ impl Ages {
         offset: u64,
         read: ReadResult,
     ) {
+        if self.sizes.awaits(log, offset) {
+            return self.sizes.handle_read(cx, read);
+        }
         self.reads -= 1;
         if let Some(times) = self.by_log.get_mut(&log) {
             let first = read.map_or(FirstEvent::Unreadable, |batch| FirstEvent::of(&batch));

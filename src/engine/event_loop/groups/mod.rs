@@ -18,6 +18,8 @@ mod losses;
 mod reads;
 mod report;
 mod room;
+mod sizes;
+mod status;
 mod stored;
 mod tally;
 mod wakeups;
@@ -31,6 +33,7 @@ use felix_uring_protocol::ids::{Generation, ShardId};
 use felix_uring_protocol::limits::{Limit, MAX_GROUP_HELD_PER_CORE};
 use felix_uring_protocol::machines::cache::{CacheFailure, CacheLog};
 use felix_uring_protocol::machines::group::entry::{KnownEnds, restore};
+use felix_uring_protocol::machines::group::members::WatchedGroup;
 use felix_uring_protocol::machines::group::progress::Progress;
 use felix_uring_protocol::machines::group::queue::QueueGroup;
 use felix_uring_protocol::machines::group::{Group, GroupAction, GroupOp, GroupRefusal};
@@ -40,7 +43,8 @@ use storage_uring::LogRef;
 
 use super::caches::Caches;
 use super::context::{
-    Alarm, Context, Failure, GroupKey, GroupWork, Response, Slice, Slots, Ticket,
+    Alarm, Context, Failure, GroupKey, GroupTask, GroupWork, Inspection, Response, Slice, Slots,
+    Ticket,
 };
 use super::host::{Decision, Host, Storage};
 use super::replication::Leading;
@@ -193,12 +197,14 @@ impl Groups {
         request: GroupRequest,
     ) {
         let (ticket, key) = (request.ticket, request.key);
-        let is_poll = request.op.is_poll();
+        let GroupWork { task, caller } = request.op;
+        let is_poll = task.is_poll();
+        let is_member = is_poll || matches!(task, GroupTask::Wait(_));
         let (tenant, cap) = (cx.tenant(&key.0.tenant), cx.cap(MAX_GROUP_HELD_PER_CORE));
         if is_poll && !self.make_room(cx, &key, |groups| groups.held.has_room(tenant, cap)) {
             return cx.reply(ticket, Err(Failure::Full(Limit::GroupRecords)));
         }
-        if let GroupWork::Op(op @ (GroupOp::Seek { .. } | GroupOp::Delete)) = &request.op {
+        if let GroupTask::Op(op @ (GroupOp::Seek { .. } | GroupOp::Delete)) = &task {
             if !self.keeping.hold_for_rewind(cx, log, &key) {
                 return cx.reply(ticket, Ok(Response::Group(Err(GroupRefusal::Busy))));
             }
@@ -206,16 +212,21 @@ impl Groups {
                 self.prepare_deletion(cx, &key, log);
             }
         }
-        let may_create = is_poll
+        let may_create = is_member
             || matches!(
-                request.op,
-                GroupWork::Wait(_) | GroupWork::Skip { .. } | GroupWork::Op(GroupOp::Seek { .. })
+                task,
+                GroupTask::Skip { .. } | GroupTask::Op(GroupOp::Seek { .. })
             );
         let is_new = |running: &mut Running| !running.machine.exists();
         if may_create && self.get_mut(&key).is_some_and(is_new) {
             self.inherit_loss(cx, caches, &key, log);
             // The stream's other shards count no loss for the group until a tally has named it.
             self.lag_due = cx.mono;
+        }
+        if let GroupTask::Status { rewind_to } = task {
+            let view = self.status(cx, &key, log, rewind_to);
+            let inspection = Inspection::Group(Box::new(view));
+            return cx.reply(ticket, Ok(Response::Inspected(inspection)));
         }
         let number = self.requests.insert(ticket);
         if is_poll {
@@ -225,16 +236,26 @@ impl Groups {
         let mut is_unstored = false;
         self.drive(cx, &key, |group, now| {
             group.on_bounds(now, base, end);
-            match request.op {
-                GroupWork::Op(op) => group.on_request_within(now, number, op, request.room),
-                GroupWork::Release { offset, attempts } => {
+            if let GroupTask::Op(GroupOp::Extend {
+                offset, attempts, ..
+            }) = task
+            {
+                group.note_extender(offset, attempts, Arc::clone(&caller));
+            }
+            match task {
+                GroupTask::Op(op) => group.on_request_within(now, number, op, request.room),
+                GroupTask::Release { offset, attempts } => {
                     group.on_release(now, number, offset, attempts)
                 }
-                GroupWork::Skip { offset } => group.on_skip(now, number, offset),
-                GroupWork::Wait(wait) => group.on_wait(now, number, wait),
-                GroupWork::Probe { probe, visibility } => {
+                GroupTask::Skip { offset } => group.on_skip(now, number, offset),
+                GroupTask::Wait(wait) => group.on_wait(now, number, wait),
+                GroupTask::Probe { probe, visibility } => {
                     group.on_probe(now, number, probe, visibility, request.room)
                 }
+                GroupTask::Status { .. } => unreachable!("it was answered above"),
+            }
+            if is_member {
+                group.note_poller(now, number, caller);
             }
             is_unstored = group.lacks_stored_position();
         });
@@ -322,6 +343,8 @@ impl Groups {
         let now = cx.now;
         self.refuse_waiting(cx, Failure::NotReady, |it| now >= it.since + MAX_WAIT);
         self.are_all_in_use = false;
+        self.burials.housekeep(cx);
+        self.ages.sizes.forget_old(cx);
     }
 
     /// Counts losses, moves the holds on retention, and stores new groups, in the streams of a slice that are led here.
@@ -345,11 +368,13 @@ impl Groups {
         }
         if slice.is_last {
             self.keeping.report(cx);
+            self.answer_inquiry(cx, caches);
         }
     }
 
     /// The broker stops: polls no longer wait for records, and acks and claims are stored at once.
     pub(super) fn drain(&mut self, cx: &mut Context<impl Host>) {
+        self.burials.flush();
         let wall_ms = wall_ms(cx);
         for key in self.all() {
             self.drive(cx, &key, |group, now| {

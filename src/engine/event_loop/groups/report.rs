@@ -61,12 +61,19 @@ impl Groups {
                 .iter()
                 .filter(|name| self.is_unread(&logs, shard, name));
             let unread = unread.take(room).map(|name| logs.group(name));
+            let settings = cx.queue_settings(shard);
+            let backlog = self.keeping.backlog_bytes(cx, log);
+            let if_kept = |group: &StoredGroup, bytes: Option<u64>| {
+                bytes.filter(|_| settings.keep_for.contains(group.name()))
+            };
             let row = |group: StoredGroup| GroupLag {
                 shard: Arc::clone(shard),
                 group: group.name().to_owned(),
                 offset: group.position(),
                 lag_records: group.lag(),
                 dead_letters: group.dead_letters(),
+                backlog_bytes: if_kept(&group, backlog),
+                max_backlog_bytes: if_kept(&group, settings.max_backlog_bytes),
             };
             let mut rows = Vec::from_iter(self.groups_in(&logs, shard).chain(unread).map(row));
             rows.sort_unstable_by(|a, b| a.group.cmp(&b.group));

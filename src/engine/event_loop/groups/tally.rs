@@ -41,6 +41,8 @@ struct StreamTally {
     /// For each shard, the figures of a group that has never polled it.
     unread: Vec<GroupFigures>,
     groups: BTreeMap<Arc<str>, GroupSum>,
+    /// Of its fullest shard, if the stream has a limit.
+    backlog_percent: Option<u64>,
 }
 
 #[derive(Default)]
@@ -106,6 +108,7 @@ impl StreamTally {
             sum.figures.add(GroupFigures {
                 lag: whole - read,
                 age_s: oldest.age_s,
+                dead_letters: 0,
             });
         }
         largest_lag
@@ -121,6 +124,9 @@ impl GroupTally {
             if stream.has_several_shards && !names.is_empty() {
                 report.names.insert(stream.names_key, names);
                 report.named_streams.push(Arc::clone(&first));
+            }
+            if let Some(percent) = stream.backlog_percent {
+                report.backlog_percents.push((Arc::clone(&first), percent));
             }
             let groups = stream.groups.into_iter();
             let figures = BTreeMap::from_iter(groups.map(|(name, sum)| (name, sum.figures)));
@@ -149,6 +155,7 @@ impl GroupTally {
             known: stream_groups(cx, shard, log),
             unread: Vec::new(),
             groups: BTreeMap::new(),
+            backlog_percent: None,
         }))
     }
 }
@@ -181,6 +188,10 @@ impl Groups {
             let Some(stream) = tally.stream_of(cx, shard, log) else {
                 continue;
             };
+            let limit = cx.queue_settings(shard).max_backlog_bytes;
+            let backlog = limit.zip(self.keeping.backlog_bytes(cx, log));
+            let percent = backlog.map(|(limit, bytes)| bytes.saturating_mul(100) / limit.max(1));
+            stream.backlog_percent = stream.backlog_percent.max(percent);
             let unread = Some(logs.readable.clone())
                 .filter(|records| !records.is_empty() && !stream.known.is_empty());
             let oldest = self
@@ -195,6 +206,7 @@ impl Groups {
             let figures_of = |group: &StoredGroup| GroupFigures {
                 lag: group.lag(),
                 age_s: age_of(group.oldest_lagging()),
+                dead_letters: group.dead_letters(),
             };
             let mut largest_lag = 0;
             for group in self.groups_in(&logs, shard) {
@@ -208,6 +220,7 @@ impl Groups {
                 unread.map_or_else(GroupFigures::default, |records| GroupFigures {
                     lag: records.end - records.start,
                     age_s: age_of(Some(records.start)),
+                    dead_letters: 0,
                 }),
             );
             tally.largest_lag = tally.largest_lag.max(largest_lag);

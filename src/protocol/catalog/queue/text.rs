@@ -24,7 +24,24 @@ fn parse_wait(text: &str) -> Option<Duration> {
 
 /// One of `group_retry_delays`. The error gives the range.
 pub fn parse_delay(text: &str) -> Result<Duration, &'static str> {
+    // Other times may be sums, such as `1m 30s`. Here that is as likely a list whose commas are missing.
+    let has_unit = |word: &&str| word.ends_with(char::is_alphabetic);
+    if text.split_whitespace().filter(has_unit).count() > 1 {
+        return Err(
+            "separate the delays with commas, and write each without spaces, such as 1m30s",
+        );
+    }
     parse_wait(text).ok_or(DELAY_RANGE)
+}
+
+/// An item of `group_retry_delays` in a file. A refusal there would keep a broker from starting with the file that it has
+/// used so far, so words that fall (`1m 30s`) are one delay, and any others (`2s 30s 5m`) a list.
+fn parse_item(text: &str) -> Result<Vec<Duration>, &'static str> {
+    let words: Option<Vec<_>> = text.split_whitespace().map(parse_wait).collect();
+    match words {
+        Some(delays) if !delays.is_sorted_by(|a, b| a > b) => Ok(delays),
+        Some(_) | None => Ok(vec![parse_wait(text).ok_or(DELAY_RANGE)?]),
+    }
 }
 
 /// A `group_visibility_timeout`. The error gives the range.
@@ -62,7 +79,8 @@ pub(in crate::catalog) fn read_queue(section: &mut Section, faults: &mut Faults)
     let order = choice(faults, "group_order", order, &orders);
     let delays = section.text_list(faults, "group_retry_delays");
     let retry_delays = (delays.into_iter().flatten())
-        .filter_map(|text| read_wait(faults, "group_retry_delays has", &text, parse_delay))
+        .filter_map(|text| read_wait(faults, "group_retry_delays has", &text, parse_item))
+        .flatten()
         .collect();
     let attempts = section.number(faults, "group_max_attempts", 1..=MAX_ATTEMPTS.into());
     let timeout = section.text(faults, "group_visibility_timeout");
@@ -85,12 +103,12 @@ pub(in crate::catalog) fn read_queue(section: &mut Section, faults: &mut Faults)
     settings
 }
 
-fn read_wait(
+fn read_wait<T>(
     faults: &mut Faults,
     subject: &str,
     text: &Located<&str>,
-    parse: fn(&str) -> Result<Duration, &'static str>,
-) -> Option<Duration> {
+    parse: fn(&str) -> Result<T, &'static str>,
+) -> Option<T> {
     let report = |range| faults.at(text.line, format!("{subject} {:?}", text.value), range);
     parse(text.value).map_err(report).ok()
 }
@@ -166,5 +184,25 @@ impl QueueSettings {
                 None => format!("{key} is no longer set"),
             })
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delays_without_commas_never_add_up_to_one() {
+        assert!(parse_delay("2s 30s 5m").is_err());
+        assert_eq!(parse_delay(" 1m30s"), Ok(Duration::from_secs(90)));
+        let seconds = |text| {
+            parse_item(text)
+                .unwrap()
+                .iter()
+                .map(Duration::as_secs)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(seconds("2s 30s 5m"), [2, 30, 300]);
+        assert_eq!(seconds("1m 30s"), [90]);
     }
 }

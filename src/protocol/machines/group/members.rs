@@ -3,40 +3,27 @@
 //! None of it is stored, and no delivery depends on it.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use super::Member;
 use super::machine::{DeliveryState, Group};
 use crate::machines::MonoTime;
 
-/// How many of the clients that polled last are remembered. One that is still connected shows that the group has members.
-const MAX_POLLERS: usize = 8;
+/// How many of the clients that polled last are remembered. Any others are taken to be still connected.
+const MAX_POLLERS: usize = 16;
 
 /// An authenticated client, which all its polls and claims share.
 #[derive(Debug)]
 pub struct Caller {
     pub subject: String,
     pub address: SocketAddr,
-    /// Set by the core of the client's connection, which need not be that of the group.
-    has_left: AtomicBool,
+    /// The client's connection holds the strong reference. Its core need not be that of the group.
+    pub connection: Weak<()>,
 }
 
 impl Caller {
-    pub fn new(subject: String, address: SocketAddr) -> Self {
-        Self {
-            subject,
-            address,
-            has_left: AtomicBool::new(false),
-        }
-    }
-
-    pub fn leave(&self) {
-        self.has_left.store(true, Ordering::Relaxed);
-    }
-
     pub fn has_left(&self) -> bool {
-        self.has_left.load(Ordering::Relaxed)
+        self.connection.strong_count() == 0
     }
 }
 
@@ -99,28 +86,37 @@ pub struct Activity {
     pub waiting_polls: usize,
     /// Since the group was loaded.
     pub last_poll: Option<MonoTime>,
-    /// The same among the clients that are still connected.
+    /// The same among the clients that may still be connected.
     pub last_connected_poll: Option<MonoTime>,
 }
 
-/// The clients that polled last, each with the time of its last poll. The latest comes last.
 #[derive(Debug, Default)]
-pub(super) struct Pollers(Vec<(Arc<Caller>, MonoTime)>);
+pub(super) struct Pollers {
+    /// The clients that polled last, each with the time of its last poll. The latest comes last.
+    recent: Vec<(Arc<Caller>, MonoTime)>,
+    /// The last poll of a connected client that had to make room in `recent`.
+    forgotten: Option<MonoTime>,
+}
 
 impl Pollers {
     fn note(&mut self, now: MonoTime, caller: &Arc<Caller>) {
-        if let Some((last, at)) = self.0.last_mut()
+        let recent = &mut self.recent;
+        if let Some((last, at)) = recent.last_mut()
             && Arc::ptr_eq(last, caller)
         {
             *at = now;
             return;
         }
-        self.0
-            .retain(|(other, _)| !Arc::ptr_eq(other, caller) && !other.has_left());
-        if self.0.len() == MAX_POLLERS {
-            self.0.remove(0);
+        recent.retain(|(other, _)| !Arc::ptr_eq(other, caller) && !other.has_left());
+        if recent.len() == MAX_POLLERS {
+            self.forgotten = Some(recent.remove(0).1);
         }
-        self.0.push((Arc::clone(caller), now));
+        recent.push((Arc::clone(caller), now));
+    }
+
+    fn last_connected(&self) -> Option<MonoTime> {
+        let connected = self.recent.iter().rfind(|(caller, _)| !caller.has_left());
+        connected.map(|(_, at)| *at).or(self.forgotten)
     }
 }
 
@@ -128,6 +124,9 @@ impl Pollers {
 pub trait WatchedGroup {
     /// Names the client whose poll, probe or wait has just arrived. Call it before the next `poll_action`.
     fn note_poller(&mut self, now: MonoTime, ticket: u64, caller: Arc<Caller>);
+
+    /// Names the client that extends a claim, if an earlier leader has granted that claim.
+    fn note_extender(&mut self, offset: u64, attempts: u32, caller: Arc<Caller>);
 
     /// Visits the claims, but not the delays.
     fn activity(&self) -> Activity;
@@ -144,6 +143,15 @@ impl WatchedGroup for Group {
         }
     }
 
+    fn note_extender(&mut self, offset: u64, attempts: u32, caller: Arc<Caller>) {
+        let delivery = self.delivery_mut(offset);
+        if let Some(delivery) = delivery.filter(|delivery| delivery.attempts == attempts.max(1))
+            && let DeliveryState::Claimed { holder, .. } = &mut delivery.state
+        {
+            holder.caller.get_or_insert(caller);
+        }
+    }
+
     fn activity(&self) -> Activity {
         let claims = self.due.claims.iter().filter_map(|&(_, offset)| {
             let delivery = self.delivery(offset)?;
@@ -153,8 +161,9 @@ impl WatchedGroup for Group {
             Some((*since, offset, delivery.attempts, holder))
         });
         let oldest = claims.min_by_key(|&(since, offset, ..)| (since, offset));
-        let pollers = &self.pollers.0;
-        let connected = pollers.iter().rfind(|(caller, _)| !caller.has_left());
+        let last_connected_poll = self.pollers.last_connected();
+        // A poll is cancelled when its connection closes, but a wait lasts for its time.
+        let waits = last_connected_poll.map_or(0, |_| self.waits.len());
         Activity {
             oldest_claim: oldest.map(|(since, offset, attempts, holder)| OldestClaim {
                 offset,
@@ -163,9 +172,9 @@ impl WatchedGroup for Group {
                 holder: holder.clone(),
             }),
             next_retry: self.due.delays.first().copied(),
-            waiting_polls: self.polls.len() + self.waits.len(),
-            last_poll: pollers.last().map(|(_, at)| *at),
-            last_connected_poll: connected.map(|(_, at)| *at),
+            waiting_polls: self.polls.len() + waits,
+            last_poll: self.pollers.recent.last().map(|(_, at)| *at),
+            last_connected_poll,
         }
     }
 
@@ -206,5 +215,48 @@ impl Group {
         };
         self.set_state(offset, state);
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::machines::group::{GroupLimits, Restored};
+
+    /// Connects a client, which then waits for records.
+    fn wait(group: &mut Group, ticket: u64) -> Arc<()> {
+        let connection = Arc::new(());
+        let caller = Caller {
+            subject: String::new(),
+            address: ([127, 0, 0, 1], 1).into(),
+            connection: Arc::downgrade(&connection),
+        };
+        group.on_wait(MonoTime::ZERO, ticket, Duration::from_secs(30));
+        group.note_poller(MonoTime::ZERO, ticket, Arc::new(caller));
+        connection
+    }
+
+    #[test]
+    fn a_group_shows_no_members_only_if_all_are_known_to_have_left() {
+        let mut group = Group::new(
+            GroupLimits::default(),
+            MonoTime::ZERO,
+            Restored::default(),
+            0,
+            0,
+        );
+        drop(wait(&mut group, 0));
+        let activity = group.activity();
+        assert!(activity.last_poll.is_some() && activity.last_connected_poll.is_none());
+        assert_eq!(activity.waiting_polls, 0);
+
+        let _stays = wait(&mut group, 1);
+        let others = (2..)
+            .take(MAX_POLLERS)
+            .map(|ticket| wait(&mut group, ticket));
+        drop(Vec::from_iter(others));
+        assert!(group.activity().last_connected_poll.is_some());
     }
 }

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::blob::Blob;
+use super::group_status::GroupStatus;
 use super::messages::{
     CursorErrorReason, Envelope, Extension, GroupNack, GroupPoll, Malformed, Message, Request,
     RoutingMode, StreamShardsView, Subscribe, message, read_object, short,
@@ -413,6 +414,7 @@ pub enum LaterRequest {
     GroupRelease(GroupRelease),
     GroupSkip(GroupSkip),
     GroupDefaults(GroupDefaults),
+    GroupStatus(GroupStatus),
     LogStart(LogStart),
 }
 
@@ -460,6 +462,9 @@ impl Inbound {
             }
             Request::Extension(extension) if extension.name == GroupDefaults::TYPE => {
                 LaterRequest::GroupDefaults(read_body(extension)?)
+            }
+            Request::Extension(extension) if extension.name == GroupStatus::TYPE => {
+                LaterRequest::GroupStatus(read_body(extension)?)
             }
             request => return Ok(Self::Base(ToBroker::Request(request))),
         };

@@ -15,6 +15,8 @@ pub mod event;
 pub mod features;
 pub mod flags;
 pub mod frame;
+#[doc(hidden)]
+pub mod group_status;
 mod inspect;
 pub mod json;
 #[doc(hidden)]

@@ -1,0 +1,119 @@
+//! The harm that `group seek` and `group delete` name in their plans, and do only with `--force`.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use felix_uring_client::Client;
+use felix_uring_protocol::wire::client::group_status::RewindView;
+
+use super::client::each;
+use super::members::{Described, ask_status};
+use super::target::{Consent, Output};
+use super::{CommandError, Result};
+use crate::manage::{listing, some_shards};
+
+const MEASURING_POLL: Duration = Duration::from_millis(50);
+const MEASURING_PATIENCE: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Args)]
+pub(crate) struct Guard {
+    #[command(flatten)]
+    consent: Consent,
+    /// Go ahead although publishes would then be refused, or the group to delete has members
+    #[arg(long)]
+    force: bool,
+}
+
+/// What a plan says beyond its table.
+#[derive(Default)]
+pub(super) struct Findings {
+    pub warnings: Vec<String>,
+    /// Those that refuse the change unless it is forced.
+    objections: Vec<String>,
+}
+
+impl Findings {
+    pub(super) fn check_members(&mut self, shards: &[Described]) {
+        if let Some(sign) = shards.iter().find_map(Described::sign_of_members) {
+            self.objections.push(format!(
+                "the group has members: {sign}. Their next poll would create it again, and repeat all records; \
+                 stop them first, or add --force"
+            ));
+        } else if shards.iter().any(|shard| shard.status.is_none()) {
+            let unknown = "a broker before 0.8.0 does not tell whether the group has idle members, \
+                           which would create it again and repeat all records";
+            self.warnings.push(unknown.to_owned());
+        }
+    }
+
+    /// Each of `rewinds` is a shard, and the offset to which the group goes back there.
+    pub(super) async fn check_backlog(
+        &mut self,
+        client: &Client,
+        group: &str,
+        rewinds: Vec<(u32, u64)>,
+        remedy: &str,
+    ) -> Result<()> {
+        let verdicts = each(rewinds, async |(shard, to)| {
+            Ok((shard, measure(client, shard, group, to).await?))
+        })
+        .await?;
+        let shards_with = |wanted| {
+            let found = verdicts.iter().filter(|(_, verdict)| *verdict == wanted);
+            some_shards(found.map(|(shard, _)| *shard))
+        };
+        if let Some(shards) = shards_with(RewindView::Fills) {
+            self.objections.push(format!(
+                "publishes to {shards} would be refused at once, because the backlog would be at max-backlog-bytes; \
+                 {remedy}, or add --force"
+            ));
+        }
+        if let Some(shards) = shards_with(RewindView::Unreadable) {
+            self.warnings.push(format!(
+                "could not find out whether the backlog of {shards} would reach a max-backlog-bytes, \
+                 at which publishes are refused"
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Never `Measuring`.
+async fn measure(client: &Client, shard: u32, group: &str, to: u64) -> Result<RewindView> {
+    let deadline = Instant::now() + MEASURING_PATIENCE;
+    while Instant::now() < deadline {
+        let Some(status) = ask_status(client, shard, group, Some(to)).await? else {
+            break;
+        };
+        match status.rewind {
+            Some(RewindView::Measuring) => tokio::time::sleep(MEASURING_POLL).await,
+            verdict => return Ok(verdict.unwrap_or(RewindView::Fits)),
+        }
+    }
+    Ok(RewindView::Unreadable)
+}
+
+impl Guard {
+    /// [`Consent::run`] for a plan with findings. A dry run shows them all, and is not refused.
+    pub(super) async fn run<T>(
+        &self,
+        change: &str,
+        table: (&[&str], &[serde_json::Value]),
+        findings: Findings,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<Output> {
+        if !findings.objections.is_empty() && !self.force && !self.consent.dry_run {
+            let heading = format!("refusing to {change}:");
+            return Err(CommandError::failed(listing(
+                &heading,
+                &findings.objections,
+            )));
+        }
+        let warnings = [findings.objections, findings.warnings].concat();
+        let plan = listing(change, &warnings);
+        let (mut json, text) = self.consent.run(&plan, table, "yes", work).await?;
+        json["change"] = change.into();
+        json["warnings"] = warnings.into();
+        Ok((json, text))
+    }
+}
