@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 /// What a record counts for beyond its payload, which is about what it takes on the disk.
-pub(super) const RECORD_OVERHEAD_BYTES: u64 = 16;
+pub const RECORD_OVERHEAD_BYTES: u64 = 16;
 /// A point is kept for each such part of the limit, which bounds the error.
 const POINTS_IN_LIMIT: u64 = 128;
 /// Two neighbouring gaps hold more than one such part, so these points span at least twice the limit.

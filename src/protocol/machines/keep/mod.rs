@@ -19,15 +19,18 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use meter::{BacklogMeter, RECORD_OVERHEAD_BYTES};
+use meter::BacklogMeter;
+pub use meter::RECORD_OVERHEAD_BYTES;
 
 use crate::catalog::queue::QueueSettings;
 use crate::ids::Generation;
 
 /// The size of each read that measures records.
 pub const READ_BYTES: usize = 1 << 20;
-/// Publishes wait for this many reads. A longer measurement would outlast their patience, so they are taken beside it.
-const AWAITED_READS: u32 = 8;
+/// Publishes wait while this much is read. A longer measurement would outlast their patience, so they are taken beside it.
+const AWAITED_BYTES: usize = 8 << 20;
+/// What a read counts for at least. Scattered records come a few at a time.
+const LEAST_READ_BYTES: usize = 32 << 10;
 
 /// The ends of a shard's two logs for groups.
 pub type GroupLogEnds = [u64; 2];
@@ -81,8 +84,8 @@ struct Limit {
     bytes: u64,
     meter: BacklogMeter,
     reading: Reading,
-    /// The reads since the backlog was last measured to its end.
-    reads: u32,
+    /// What the current measurement has read.
+    read_bytes: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,7 +137,7 @@ impl Keeper {
                 bytes,
                 meter: BacklogMeter::new(bytes, tail),
                 reading: Reading::Idle,
-                reads: 0,
+                read_bytes: 0,
             });
         }
     }
@@ -155,6 +158,9 @@ impl Keeper {
         self.hold = 0;
         self.release = None;
         self.positions = None;
+        if let Some(limit) = &mut self.limit {
+            limit.read_bytes = 0;
+        }
     }
 
     /// Retention may have queued a trim up to this offset, even if the hold has fallen since.
@@ -287,7 +293,7 @@ impl Keeper {
         if limit.meter.at_least_from(first.offset) >= limit.bytes {
             return Admission::Refuse(first);
         }
-        let is_awaited = limit.reading == Reading::InFlight && limit.reads <= AWAITED_READS;
+        let is_awaited = limit.reading == Reading::InFlight && limit.read_bytes < AWAITED_BYTES;
         if is_awaited && limit.at_most_from(first.offset, stored_from) >= limit.bytes {
             Admission::Wait
         } else {
@@ -295,23 +301,21 @@ impl Keeper {
         }
     }
 
-    /// The offset from which the driver must read [`READ_BYTES`] for [`Self::on_read`], if any. One read settles a small
+    /// The offset from which the driver must read [`READ_BYTES`] for [`Self::on_read`], if any. That much settles a small
     /// backlog. A large one is read on only if it may be near its limit, and only until it is known to be full.
     pub fn poll_read(&mut self, stored_from: impl Fn(u64) -> u64) -> Option<u64> {
         let first = self.positions.as_ref()?.first.as_ref()?.offset;
         let limit = self.limit.as_mut()?;
         let unmeasured = limit.meter.unmeasured_from(first);
-        if unmeasured.is_empty() {
-            limit.reads = 0;
+        if unmeasured.is_empty() || limit.meter.at_least_from(first) >= limit.bytes {
+            limit.read_bytes = 0;
             return None;
         }
-        let is_full = limit.meter.at_least_from(first) >= limit.bytes;
-        let matters = limit.reads == 0 || limit.at_most_from(first, stored_from) >= limit.bytes / 2;
-        if limit.reading != Reading::Idle || is_full || !matters {
+        let may_be_near = limit.at_most_from(first, stored_from) >= limit.bytes / 2;
+        if limit.reading != Reading::Idle || (limit.read_bytes >= READ_BYTES && !may_be_near) {
             return None;
         }
         limit.reading = Reading::InFlight;
-        limit.reads = limit.reads.saturating_add(1);
         Some(unmeasured.start)
     }
 
@@ -322,7 +326,10 @@ impl Keeper {
         };
         limit.reading = match read {
             Some((first_offset, sizes)) => {
+                let mut bytes = 0;
+                let sizes = sizes.inspect(|size| bytes += size);
                 limit.meter.on_read(first_offset, sizes);
+                limit.read_bytes += bytes.max(LEAST_READ_BYTES);
                 Reading::Idle
             }
             None => Reading::Failed,

@@ -176,7 +176,7 @@ fn an_inherited_backlog_is_read_before_anything_is_refused() {
 fn publishes_wait_neither_for_a_long_measurement_nor_for_a_failed_one() {
     let mut rig = Rig::inheriting(vec![1000; 6000]);
     rig.place(&[at("a", 0)]);
-    for _ in 0..AWAITED_READS {
+    for _ in 0..AWAITED_BYTES / LEAST_READ_BYTES {
         let from = rig.keeper.poll_read(rig.stored()).unwrap();
         assert_eq!(rig.admit(), Admission::Wait);
         rig.finish_read(from, 1);
@@ -188,14 +188,18 @@ fn publishes_wait_neither_for_a_long_measurement_nor_for_a_failed_one() {
     rig.keeper.on_tick();
     rig.measure();
     assert!(rig.is_full());
+
+    rig.place(&[at("a", 3000)]);
+    assert!(rig.keeper.poll_read(rig.stored()).is_some());
+    assert_eq!(rig.admit(), Admission::Wait, "this is a new measurement");
 }
 
 #[test]
-fn a_backlog_far_below_its_limit_costs_one_read() {
-    let mut rig = Rig::inheriting(vec![100; 2000]);
+fn a_backlog_far_below_its_limit_is_not_read_to_its_end() {
+    let mut rig = Rig::inheriting(vec![10; 10_000]);
     rig.place(&[at("a", 0)]);
     rig.measure();
-    assert_eq!((rig.reads, rig.admit()), (1, Admission::Take));
+    assert_eq!((rig.reads, rig.admit()), (32, Admission::Take));
 }
 
 #[test]

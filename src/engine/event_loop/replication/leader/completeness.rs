@@ -73,6 +73,10 @@ impl Leader {
         let Some(log) = self.shards.get(id).map(LedShard::main_log) else {
             return;
         };
+        if cx.keeper(log).is_some() && start > self.with(cx).readable(log).end() {
+            // The keeper must not hide records that are not committed yet.
+            return;
+        }
         let is_allowed = if is_expired {
             let for_groups = cx.drive_keeper(log, |keeper| keeper.on_follower_start(start));
             let for_groups = for_groups.unwrap_or(Some(true));
