@@ -6,8 +6,8 @@ use bytes::Bytes;
 use super::{Block, SavedLog};
 use crate::ids::Generation;
 use crate::machines::cache::record::ValueRecord;
-use crate::machines::group::entry::{DeadEntry, KnownEnds, of_dead_key, of_position_value};
-use crate::machines::group::progress::Progress;
+use crate::machines::group::cursor::Cursor;
+use crate::machines::group::entry::{DeadEntry, KnownEnds, of_dead_key};
 use crate::machines::stream::copy_of_trimmed_state;
 use crate::wire::internal::ReplicaLog;
 
@@ -79,14 +79,11 @@ pub fn rebase_groups(
             return None;
         };
         let value = &if log == ReplicaLog::GroupCursors {
-            let (position, written_at) = of_position_value(value).ok()?;
-            let end = end.min(history.end_of(written_at));
-            let ends = KnownEnds::of([(Generation(u64::MAX), end)]);
-            Progress::decode(Some(value), &ends).encode_in_place_of(
-                value,
-                position.min(end),
-                generation,
-            )
+            let mut cursor = Cursor::decode(value)?;
+            cursor.cut(end.min(history.end_of(cursor.generation)));
+            cursor.generation = generation;
+            cursor.claims.clear();
+            cursor.encode()
         } else {
             let (entry, written_at) = DeadEntry::of_value(value).ok()?;
             match of_dead_key(key).ok()?.0 {

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use super::Block;
 use crate::catalog::etcd::removal::{MAX_FIRST_OFFSET, OFFSET_STEP, OFFSETS_PER_USE};
 use crate::machines::cache::record::{ValueRecord, copied_version, copy_of};
-use crate::machines::group::entry::{KnownEnds, dead_key, of_dead_key, of_position_value};
-use crate::machines::group::progress::Progress;
+use crate::machines::group::cursor::Cursor;
+use crate::machines::group::entry::{dead_key, of_dead_key};
 use crate::machines::stream::shifted_copy;
 use crate::wire::internal::ReplicaLog;
 
@@ -98,24 +98,9 @@ fn shifted_position(record: &[u8], shift: u64) -> Option<Bytes> {
     let ValueRecord::Put { value, .. } = &mut record else {
         return None;
     };
-    let (position, generation) = of_position_value(value).ok()?;
-    let saved = Progress::decode(Some(value), &KnownEnds::default());
-    let moved = |offset: u64| offset.saturating_add(shift);
-    let mut progress = Progress {
-        failures: saved
-            .failures
-            .iter()
-            .map(|(at, count)| (moved(*at), *count))
-            .collect(),
-        skipped: saved.skipped,
-        ..Progress::default()
-    };
-    for range in saved.finished.iter() {
-        progress
-            .finished
-            .insert(moved(range.start)..moved(range.end));
-    }
-    let shifted = progress.encode_in_place_of(value, moved(position), generation);
+    let mut cursor = Cursor::decode(value)?;
+    cursor.shift(shift);
+    let shifted = cursor.encode();
     *value = &shifted;
     Some(record.encode())
 }

@@ -4,6 +4,7 @@ use super::*;
 use crate::ids::Generation;
 use crate::machines::MonoTime;
 use crate::machines::cache::record::ValueRecord;
+use crate::machines::group::cursor::Cursor;
 use crate::machines::group::entry::{DeadEntry, dead_key, position_value};
 use crate::machines::group::progress::Progress;
 use crate::machines::stream::{COPY_MARK, CommitRecord, Label};
@@ -156,8 +157,13 @@ fn renumbering_moves_the_progress_and_the_dead_letters_of_groups() {
         let mut progress = Progress::default();
         progress.failures.insert(first + 3, 2);
         progress.finished.insert(first + 5..first + 9);
+        progress.discards.insert(first + 2, 1);
+        let mut update = Cursor::at(first + 3, Generation(1));
+        update.progress = progress.clone();
+        update.is_update = true;
         let key = &dead_key("g", first + 1);
         [
+            (ReplicaLog::GroupCursors, put("g", &update.encode())),
             (
                 ReplicaLog::GroupCursors,
                 put("g", &progress.encode(first + 3, Generation(1))),

@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::machines::cache::CacheFailure;
+use felix_uring_protocol::machines::group::queue::QueueGroup;
 use felix_uring_protocol::machines::group::{
     DeadEntry, Delivered, Group, GroupAction, GroupLimits, GroupOp, GroupRefusal, GroupReply, Poll,
     Restored, SeekTo,
@@ -123,12 +124,16 @@ struct World {
     acked: BTreeSet<u64>,
     /// Records that were ever durably dead-lettered, including discarded ones.
     dead_lettered: BTreeSet<u64>,
-    /// The offsets of dead letters whose redrive request succeeded, and that have not been finished since.
+    /// Dead letters that a client has asked to discard. A seek back may leave them out.
+    discarded: BTreeSet<u64>,
+    /// The offsets of dead letters that were redriven, and that have not been finished since.
     redriven: BTreeSet<u64>,
     /// The active claims, with their expiry and delivery attempt.
     claims: BTreeMap<u64, (MonoTime, u32)>,
     /// The number of deliveries of each offset. A crash, a seek or a redrive can reset it.
     attempts: BTreeMap<u64, u32>,
+    /// The group is told that its core is near its limit, which bounds the records that wait for a retry.
+    is_crowded: bool,
     crashes: u32,
     answers: u64,
 }

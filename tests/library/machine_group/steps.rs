@@ -1,7 +1,5 @@
 //! Drives a consumer group with random requests, disk completions, crashes and delays, then lets it finish all records.
 
-use felix_uring_protocol::machines::group::queue::QueueGroup;
-
 use super::*;
 
 impl World {
@@ -27,6 +25,10 @@ impl World {
                 if result.is_ok() && entry == Some(DeadEntry::Dead) {
                     self.dead_lettered.insert(offset);
                     self.redriven.remove(&offset);
+                }
+                if result.is_ok() && entry == Some(DeadEntry::Redriven) {
+                    self.redriven.insert(offset);
+                    self.attempts.remove(&offset);
                 }
                 if result.is_ok() && entry.is_none() {
                     self.redriven.remove(&offset);
@@ -197,6 +199,7 @@ impl World {
             }
             self.acked.clear();
             self.dead_lettered.clear();
+            self.discarded.clear();
             self.attempts.clear();
             return;
         }
@@ -204,9 +207,9 @@ impl World {
         // After a failed write the machine may be ahead of the disk, so only its own position tells the direction.
         if to <= self.group.lowest_position() {
             self.acked.retain(|at| *at < to);
-            let entries = &self.disk.entries;
+            self.attempts.retain(|at, _| *at < to);
             self.dead_lettered
-                .retain(|at| entries.get(at) == Some(&DeadEntry::Dead));
+                .retain(|at| *at < to || self.discarded.contains(at));
         }
         self.acked.extend(self.base..to);
         let seek = GroupOp::Seek {
@@ -216,6 +219,9 @@ impl World {
         self.ask(Asked::Seek(Some(to)), seek);
         self.finish_write(true);
         assert_eq!(self.disk.position, Some(to));
+        while !self.writes.is_empty() {
+            self.finish_write(true);
+        }
     }
 
     /// Whether an ack without an active claim finishes the record, which it does if the record awaits redelivery.

@@ -12,6 +12,7 @@ mod offsets;
 mod pace;
 mod queues;
 mod races;
+mod retries;
 mod trim;
 
 use std::ops::Range;

@@ -30,7 +30,9 @@ impl Groups {
         key @ (shard, group): &GroupKey,
         input: impl FnOnce(&mut Group, MonoTime),
     ) {
+        let is_crowded = self.is_crowded(cx, key);
         if let Some(running) = self.get_mut(key) {
+            running.machine.set_crowded(is_crowded);
             input(&mut running.machine, cx.mono);
             if cx.is_draining {
                 running.machine.end_waits();
@@ -40,6 +42,9 @@ impl Groups {
         while let Some(running) = self.shards.get_mut(shard).and_then(|it| it.get_mut(group)) {
             let (machine, generation) = (&mut running.machine, running.generation);
             let Some(action) = machine.poll_action() else {
+                while let Some(notice) = machine.poll_notice() {
+                    tracing::warn!(%shard, %group, "{notice}");
+                }
                 let (at, timer) = (machine.next_deadline(), || Timer::Group(key.clone()));
                 cx.timers.arm(&mut running.alarm, at, timer);
                 let wanted = machine.wakes_at_base();

@@ -6,14 +6,23 @@ use std::sync::Arc;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::limits::{Limit, MAX_GROUP_HELD_PER_CORE, MAX_GROUPS_PER_CORE};
 use felix_uring_protocol::machines::cache::CacheLog;
+use felix_uring_protocol::machines::group::queue::QueueGroup;
 use felix_uring_protocol::machines::shares::Tenant;
 
 use super::{Caches, Context, GroupKey, Groups, Host};
 
 /// The fewest groups that are dropped together, since finding them takes a look at all.
 const DROPPED_AT_ONCE: usize = 64;
+/// From so many records on, a core's groups count as near their limit.
+const CROWDED_RECORDS: usize = MAX_GROUP_HELD_PER_CORE / 10 * 9;
 
 impl Groups {
+    /// Whether the groups of the tenant are near their share of the core's limit.
+    pub(super) fn is_crowded(&self, cx: &Context<impl Host>, (shard, _): &GroupKey) -> bool {
+        let cap = cx.cap(CROWDED_RECORDS);
+        !self.held.has_room(cx.tenant(&shard.tenant), cap)
+    }
+
     /// Whether the tenant may have one more group in memory.
     pub(super) fn check_room(
         &mut self,
@@ -50,9 +59,24 @@ impl Groups {
         needed: &GroupKey,
         has_room: impl Fn(&Self) -> bool,
     ) -> bool {
-        if has_room(self) || self.are_all_in_use {
-            return has_room(self);
+        if !has_room(self) && !self.are_all_in_use {
+            self.drop_unused(cx, needed, &has_room);
+            self.are_all_in_use = !has_room(self);
         }
+        if has_room(self) {
+            return true;
+        }
+        // A group that is in memory needs room only for a poll.
+        self.drive(cx, needed, QueueGroup::on_poll_refused);
+        false
+    }
+
+    fn drop_unused(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        needed: &GroupKey,
+        has_room: impl Fn(&Self) -> bool,
+    ) {
         let mut unused = Vec::new();
         for (shard, groups) in &self.shards {
             let is_foreign = shard.tenant != needed.0.tenant;
@@ -70,8 +94,6 @@ impl Groups {
             }
             self.end(cx, key);
         }
-        self.are_all_in_use = !has_room(self);
-        has_room(self)
     }
 
     /// Drops the groups of `shards` that are idle or do not exist, and the records that slow ones have read ahead.

@@ -24,6 +24,7 @@
 mod clock;
 mod compact;
 mod counters;
+mod cursors;
 mod index;
 mod key_map;
 mod letters;

@@ -4,21 +4,22 @@
 //! that offset. The driver bounds their memory: [`CacheIndex::evict`] drops the oldest, and a get of an
 //! evicted value returns the offset to read it from.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
 use std::num::NonZeroU64;
-use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::compact::{Copy, LogUse};
+use super::cursors::Cursors;
 use super::key_map::{Key, KeyMap};
 use super::letters::Letters;
 use super::record::{HEAD_BYTES, RecordFault, ValueRecord, copied_version, copy_of};
 use super::scan::{Prefixes, Scan, Scanned};
 use super::watch::{Held, WatchFilter};
 use super::write::{Applied, Change, Lookup, StagedWrite};
+use crate::machines::group::cursor::Cursor;
 
 /// The prefix of the keys that [`CacheIndex::stage_nothing`] deletes.
 pub const NO_OP_KEY: &str = "\0no-op\0";
@@ -102,8 +103,9 @@ pub struct CacheIndex {
     scan: Option<Scan>,
     /// Only for a dead-letter log, in which each key names a consumer group: a map from each group to its keys.
     letters: Option<Letters>,
-    /// Only for a cursor log: its keys in order, so that a page of a listing need not visit all groups.
-    groups: Option<BTreeSet<Box<str>>>,
+    /// Only for a cursor log. There a put may be an *update*, which adds to its key's earlier puts. The key's entry
+    /// then keeps the offset of the first of them, so that compaction trims none before it has merged them.
+    cursors: Option<Cursors>,
     copies_keep_versions: bool,
     /// The sum of the wall clock's jumps since the index was created. Expiry times in memory exclude these jumps, so
     /// `own_time` subtracts the sum from a clock reading.
@@ -128,17 +130,20 @@ impl CacheIndex {
 
     pub(super) fn of_cursors(base: u64) -> Self {
         Self {
-            groups: Some(BTreeSet::new()),
+            cursors: Some(Cursors::default()),
             ..Self::new(base)
         }
     }
 
     /// In a cursor log: the groups whose names sort after `after`, ascending.
     pub(crate) fn groups_after<'a>(&'a self, after: &'a str) -> impl Iterator<Item = &'a str> {
-        let later = (Bound::Excluded(after), Bound::Unbounded);
-        let groups = self.groups.iter();
-        let names = groups.flat_map(move |groups| groups.range::<str, _>(later));
-        names.map(|name| &**name)
+        let cursors = self.cursors.iter();
+        cursors.flat_map(move |cursors| cursors.names_after(after))
+    }
+
+    /// In a cursor log: a group's whole value, if that is large or has updates.
+    pub(crate) fn decoded_cursor(&self, group: &str) -> Option<&Cursor> {
+        self.cursors.as_ref()?.decoded(group)
     }
 
     /// In a dead-letter log, whose keys name a consumer group: the keys of `group`, and any malformed keys.
@@ -196,7 +201,8 @@ impl CacheIndex {
 
     /// The bytes of memory that the keys take, without their values.
     pub fn index_bytes(&self) -> usize {
-        self.entries.bytes() + self.expiry_bytes
+        let cursors = self.cursors.as_ref().map_or(0, Cursors::bytes);
+        self.entries.bytes() + self.expiry_bytes + cursors
     }
 
     /// The log's size, and how much of it is live.
@@ -233,7 +239,13 @@ impl CacheIndex {
         let Some(entry) = entry.filter(|entry| entry.offset == offset) else {
             return Ok(Copy::Dead);
         };
-        if self.staged.contains_key(key) {
+        let is_staged = self.staged.contains_key(key);
+        let cursors = self.cursors.as_ref();
+        if let Some(merged) = cursors.and_then(|cursors| cursors.copy(key, is_staged)) {
+            let put = self.stage_put(&key.into(), &merged, None, 0);
+            return Ok(Copy::Staged(put));
+        }
+        if is_staged {
             return Ok(Copy::Busy);
         }
         let key: Arc<str> = Arc::from(key);
@@ -366,12 +378,19 @@ impl CacheIndex {
         }
     }
 
-    /// The key's value, expired or not, if that value is in memory.
+    /// The key's value, expired or not, if that value is in memory. In a cursor log it includes all updates.
     pub fn resident(&self, key: &str) -> Option<&Bytes> {
+        let cursors = self.cursors.as_ref();
+        let merged = cursors.and_then(|cursors| cursors.merged(key));
+        merged.or_else(|| self.latest(key))
+    }
+
+    /// The value of the key's latest put, if that value is in memory.
+    pub(crate) fn latest(&self, key: &str) -> Option<&Bytes> {
         self.values.get(&self.entries.get(key)?.offset)
     }
 
-    /// Every key with its value, if that is in memory; expired ones included.
+    /// Every key with the value of its latest put, if that is in memory; expired ones included.
     pub fn iter(&self) -> impl Iterator<Item = (&str, Option<&Bytes>)> {
         let entries = self.entries.iter();
         entries.map(|(key, entry)| (key, self.values.get(&entry.offset)))
@@ -446,7 +465,13 @@ impl CacheIndex {
     }
 
     fn stage(&mut self, key: &Arc<str>, record: Bytes, change: Change) -> StagedWrite {
-        *self.staged.entry(Arc::clone(key)).or_default() += 1;
+        let writes = self.staged.entry(Arc::clone(key)).or_default();
+        *writes += 1;
+        if let Some(cursors) = &mut self.cursors {
+            let is_only_put = *writes == 1 && matches!(change, Change::Put { .. });
+            let value = is_only_put.then(|| record.slice(HEAD_BYTES + key.len()..));
+            cursors.set_staged(key, value);
+        }
         self.staged_writes += 1;
         StagedWrite {
             record,
@@ -559,6 +584,17 @@ impl CacheIndex {
 
     fn insert(&mut self, key: &str, (version, offset): Held, expires_at_ms: u64, value: Bytes) {
         self.largest_value_bytes = self.largest_value_bytes.max(value.len());
+        if let Some(cursors) = &mut self.cursors {
+            let first = self.entries.get(key).map(|entry| entry.offset);
+            let before = first.and_then(|first| self.values.get(&first));
+            let is_update = cursors.insert(key, &value, before);
+            if let Some(first) = first.filter(|_| is_update) {
+                let before = self.values.insert(first, value.clone());
+                self.resident_bytes += resident_cost(&value);
+                self.resident_bytes -= before.as_ref().map_or(0, resident_cost);
+                return;
+            }
+        }
         let entry = Entry {
             offset,
             version,
@@ -569,8 +605,6 @@ impl CacheIndex {
         self.add_expiry(expires_at_ms, offset, key);
         if let Some(old) = self.entries.insert(key, entry) {
             self.forget(key, &old);
-        } else if let Some(groups) = &mut self.groups {
-            groups.insert(key.into());
         }
         if let Some(letters) = &mut self.letters {
             letters.insert(key, &value);
@@ -584,8 +618,8 @@ impl CacheIndex {
             if let Some(letters) = &mut self.letters {
                 letters.remove(key);
             }
-            if let Some(groups) = &mut self.groups {
-                groups.remove(key);
+            if let Some(cursors) = &mut self.cursors {
+                cursors.remove(key);
             }
         }
     }

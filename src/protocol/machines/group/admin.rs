@@ -3,6 +3,7 @@
 use storage_uring::offsets::Offsets;
 
 use super::machine::{DeliveryState, Group};
+use super::notices::Notice;
 use super::settle::EntryWrite;
 use super::{GroupInfo, GroupRefusal, GroupReply, SeekTo};
 use crate::machines::MonoTime;
@@ -50,9 +51,9 @@ impl Group {
         if offset < self.base {
             return self.answer(ticket, Err(GroupRefusal::Trimmed));
         }
-        // A redrive needs no room (GRP-5): the record only moves from the dead letters to the unsettled ones, and no new
-        // record is delivered while those are at their limit.
-        self.write_entry(offset, EntryWrite::Redrive { waiter: ticket });
+        // A redrive needs no room (GRP-5): the record only moves from the dead letters to the unsettled ones.
+        let waiter = Some(ticket);
+        self.write_entry(offset, EntryWrite::Redrive { waiter });
     }
 
     pub(super) fn on_discard(&mut self, ticket: u64, offset: u64) {
@@ -67,13 +68,13 @@ impl Group {
     pub fn on_skip(&mut self, now: MonoTime, ticket: u64, offset: u64) {
         self.last_asked = now;
         self.lapse(now);
-        if let Err(refusal) = self.skip(ticket, offset) {
+        if let Err(refusal) = self.skip(now, ticket, offset) {
             self.answer(ticket, Err(refusal));
         }
         self.run_polls(now);
     }
 
-    fn skip(&mut self, ticket: u64, offset: u64) -> Result<(), GroupRefusal> {
+    fn skip(&mut self, now: MonoTime, ticket: u64, offset: u64) -> Result<(), GroupRefusal> {
         if self.deleting.is_some() || self.entry_writes.contains_key(&offset) {
             return Err(GroupRefusal::Busy);
         }
@@ -83,7 +84,11 @@ impl Group {
         }
         if self.redriven.contains_key(&offset) {
             self.set_state(offset, DeliveryState::Writing);
-            self.write_entry(offset, EntryWrite::Finish { waiter: ticket });
+            let write = EntryWrite::Finish {
+                waiter: ticket,
+                is_skip: true,
+            };
+            self.write_entry(offset, write);
             return Ok(());
         }
         if self.is_past_tail(offset) {
@@ -93,14 +98,24 @@ impl Group {
             return Err(GroupRefusal::Finished);
         }
         // GRP-5: each skip of a record that was never delivered may add a range.
-        if self.is_new(offset) && self.ahead.iter().len() >= self.limits.unsettled {
+        let is_untried = self.is_new(offset) && !self.failures.contains_key(&offset);
+        if is_untried && self.ahead.iter().len() >= self.limits.unsettled {
             return Err(GroupRefusal::UnsettledFull);
         }
         self.drop_delivery(offset);
-        self.note_finished(offset);
+        self.note_discarded(now, offset);
         self.position = self.position.max(self.lowest_open());
         self.answer_after_write(ticket);
         Ok(())
+    }
+
+    /// Marks a record as finished, also for later replays.
+    pub(super) fn note_discarded(&mut self, now: MonoTime, offset: u64) {
+        self.note_finished(offset);
+        if offset >= self.base && !self.discards.insert(offset, self.limits.unsettled) {
+            let below = self.discards.forgotten_below;
+            self.notify(now, Notice::DiscardsForgotten(below));
+        }
     }
 
     fn check_listed(&self, offset: u64) -> Result<(), GroupRefusal> {
@@ -113,7 +128,7 @@ impl Group {
         }
     }
 
-    pub(super) fn on_seek(&mut self, ticket: u64, to: SeekTo, if_new: bool) {
+    pub(super) fn on_seek(&mut self, now: MonoTime, ticket: u64, to: SeekTo, if_new: bool) {
         let is_new = self.cursor.committed.is_none() && self.cursor.writing.is_none();
         if if_new && !is_new {
             let offset = self.position;
@@ -126,27 +141,31 @@ impl Group {
             SeekTo::Offset(offset) if (self.base..=self.tail).contains(&offset) => offset,
             SeekTo::Offset(_) => return self.answer(ticket, Err(GroupRefusal::OutOfRange)),
         };
-        // A seek forward only skips records, so those that are finished beyond its target stay finished. Any other seek
-        // asks for a replay.
-        let mut finished = Offsets::default();
-        if offset > self.position {
-            finished = self.progress().finished;
-            finished.remove_below(offset);
+        if self.is_replaying() {
+            return self.answer(ticket, Err(GroupRefusal::Busy));
         }
+        // A seek forward only skips records, so those that are finished beyond its target stay finished. Any other seek
+        // asks for a replay of all but the discarded records.
+        let is_replay = offset <= self.position;
+        self.ahead = if is_replay {
+            self.discards.offsets.clone()
+        } else {
+            self.finished()
+        };
+        self.ahead.remove_below(offset);
         // A seek ends all claims. Dead letters being written still complete, and redriven records stay due for
         // redelivery.
-        while let Some((&open, _)) = self.open.first_key_value() {
-            self.drop_delivery(open);
-        }
-        self.ahead = finished;
-        self.forget_failures();
+        self.forget_deliveries();
         self.position = offset;
         self.next = offset;
         self.skipped = 0;
+        let waiter = (ticket, AfterWrite::Sought { offset });
+        if is_replay {
+            self.begin_replay(now, waiter);
+        } else {
+            self.cursor.waiting.push(waiter);
+        }
         self.cursor.is_dirty = true;
-        self.cursor
-            .waiting
-            .push((ticket, AfterWrite::Sought { offset }));
         self.write_cursor();
     }
 
@@ -165,17 +184,15 @@ impl Group {
         // A short-lived group is deleted right after its first poll, so the deletion follows that poll's write.
         let write = self.cursor.writing.as_ref();
         let is_writing = write.is_some_and(|write| !write.is_optional || self.cursor.is_dirty)
-            || !self.entry_writes.is_empty();
+            || !self.entry_writes.is_empty()
+            || self.is_replaying();
         if is_writing || self.active.is_some() {
             return self.answer(ticket, Err(GroupRefusal::Busy));
         }
         self.end_waits();
         let is_stored = self.cursor.committed.is_some() || self.cursor.writing.is_some();
         let existed = is_stored || !self.dead.is_empty() || !self.redriven.is_empty();
-        while let Some((&open, _)) = self.open.first_key_value() {
-            self.drop_delivery(open);
-        }
-        self.forget_failures();
+        self.forget_deliveries();
         self.deleting = Some(Deleting {
             ticket,
             existed,
@@ -248,6 +265,7 @@ impl Group {
         if result.is_ok() {
             self.position = self.base;
             self.lost = 0;
+            self.discards = Default::default();
         }
         self.next = self.position.max(self.base);
     }

@@ -6,11 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::cursor::Cursor;
 use super::entry::KnownEnds;
 use super::machine::{Delivery, DeliveryState, Group};
 use super::members::Holder;
-use super::progress::stored_claims;
 use super::{GroupRefusal, Member};
+use crate::limits::MAX_GROUP_HELD_PER_CORE;
 use crate::machines::MonoTime;
 
 /// A restored claim lasts at least this long, or for the default time of a claim if that is shorter. Its member could
@@ -18,6 +19,9 @@ use crate::machines::MonoTime;
 const GRACE: Duration = Duration::from_secs(10);
 /// The `Member::session` of a restored claim, which no connection has.
 const EARLIER_SESSION: u64 = u64::MAX;
+
+/// By how much the ends of the delays in one run may differ, if a group has very many. They all end with the last.
+const DELAY_SPREAD_MS: u64 = 1000;
 
 /// One moment by the core's clock and by the wall clock, which is all that two leaders share.
 #[derive(Debug, Clone, Copy)]
@@ -40,8 +44,25 @@ struct Held {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Run {
+    /// A run of delays may include finished records, to which it does not apply.
     offsets: std::ops::Range<u64>,
     held: Held,
+}
+
+impl Run {
+    /// Extends a run of delays, of which the first ends at `earliest_ms`, if `held` differs from them only a little.
+    fn join_delay(&mut self, offset: u64, held: Held, earliest_ms: &mut u64) -> bool {
+        let first_ms = held.left_ms.min(*earliest_ms);
+        let left_ms = held.left_ms.max(self.held.left_ms);
+        let is_alike = self.held.attempts == held.attempts && self.held.member == held.member;
+        if !is_alike || left_ms - first_ms > DELAY_SPREAD_MS {
+            return false;
+        }
+        self.offsets.end = offset + 1;
+        self.held.left_ms = left_ms;
+        *earliest_ms = first_ms;
+        true
+    }
 }
 
 /// The stored form of a group's claims and delays.
@@ -123,9 +144,14 @@ impl Group {
     /// goes on serving. `wall_ms` is the time in milliseconds since 1970.
     #[doc(hidden)]
     pub fn save_claims(&mut self, now: MonoTime, wall_ms: u64) {
+        let may_differ =
+            std::mem::take(&mut self.cursor.has_new_claims) || self.leaving_since.is_none();
         self.leaving_since
             .get_or_insert(Moment { mono: now, wall_ms });
-        self.cursor.has_progress |= self.claims() != *self.cursor.newest_claims();
+        // This is called after every request, and the comparison visits all unsettled records.
+        if may_differ && !self.cursor.has_progress {
+            self.cursor.has_progress = self.claims() != *self.cursor.newest_claims();
+        }
         self.save();
     }
 
@@ -151,6 +177,10 @@ impl Group {
         let mut deliveries = Vec::from_iter(self.open.iter().chain(&self.redriven));
         deliveries.sort_unstable_by_key(|(offset, _)| **offset);
         let mut runs = Vec::<Run>::new();
+        // With a run for each, a million scattered delays would not fit in a record.
+        let joins_delays = deliveries.len() > self.limits.unsettled;
+        // The earliest end among the delays of the last run, while that run may grow.
+        let mut earliest_ms = None;
         for (&offset, delivery) in deliveries {
             let (until, member) = match &delivery.state {
                 DeliveryState::Claimed { until, holder, .. } => {
@@ -160,7 +190,10 @@ impl Group {
                     until,
                     is_by_stream,
                 } => (until, u32::from(*is_by_stream)),
-                DeliveryState::Ready | DeliveryState::Taken | DeliveryState::Writing => continue,
+                DeliveryState::Ready | DeliveryState::Taken | DeliveryState::Writing => {
+                    earliest_ms = None;
+                    continue;
+                }
             };
             let held = Held {
                 attempts: delivery.attempts,
@@ -168,6 +201,14 @@ impl Group {
                 left_ms: until.since(since.mono).as_millis() as u64,
                 member,
             };
+            let may_join = joins_delays && !held.is_claimed && offset < self.next;
+            if may_join
+                && let Some((run, earliest_ms)) = runs.last_mut().zip(earliest_ms.as_mut())
+                && run.join_delay(offset, held, earliest_ms)
+            {
+                continue;
+            }
+            earliest_ms = may_join.then_some(held.left_ms);
             match runs.last_mut() {
                 Some(run) if run.offsets.end == offset && run.held == held => run.offsets.end += 1,
                 _ => runs.push(Run {
@@ -183,25 +224,32 @@ impl Group {
     /// Restores the claims and delays in `value`, the stored position from which the group was just made.
     #[doc(hidden)]
     pub fn restore_claims(&mut self, now: MonoTime, wall_ms: u64, value: &[u8], ends: &KnownEnds) {
-        let (numbers, end) = stored_claims(value, ends);
-        let claims = Claims::of_numbers(&numbers);
+        let Some(cursor) = Cursor::decode(value) else {
+            return;
+        };
+        let end = ends.end_of(cursor.generation);
+        let claims = Claims::of_numbers(&cursor.claims);
         // If this broker's clock is behind, a claim lasts as long as it had left.
         let elapsed_ms = wall_ms.saturating_sub(claims.saved_ms);
-        let records = claims.runs.iter().flat_map(|run| {
-            let offsets = run.offsets.start..run.offsets.end.min(end);
-            offsets.map(|offset| (offset, run.held))
-        });
-        // Redriven records may exceed the limit, and must not cost the others their claims.
-        let most = self.limits.unsettled + self.redriven.len();
-        for (offset, held) in records.take(most) {
-            if !self.redriven.contains_key(&offset) && !self.open_through(offset) {
+        for Run { offsets, held } in &claims.runs {
+            let offsets = offsets.start..offsets.end.min(end);
+            let Some(last) = offsets.clone().next_back() else {
                 continue;
+            };
+            // A redriven record alone does not show that the records before it were handed out.
+            let is_redriven = |offset| self.redriven.contains_key(&offset);
+            if !offsets.clone().all(is_redriven) {
+                self.open_through(last);
             }
             let left = Duration::from_millis(held.left_ms.saturating_sub(elapsed_ms));
-            let state = self.restored_state(now, held, left.min(self.limits.longest_claim));
-            if let Some(delivery) = self.delivery_mut(offset) {
-                delivery.attempts = held.attempts;
-                self.set_state(offset, state);
+            let state = self.restored_state(now, *held, left.min(self.limits.longest_claim));
+            let deliveries = self.open.range(offsets.clone());
+            let deliveries = deliveries.chain(self.redriven.range(offsets));
+            for offset in Vec::from_iter(deliveries.map(|(offset, _)| *offset)) {
+                if let Some(delivery) = self.delivery_mut(offset) {
+                    delivery.attempts = held.attempts;
+                }
+                self.set_state(offset, state.clone());
             }
         }
         self.tell_first_open_of_skips(0);
@@ -252,9 +300,9 @@ impl Group {
         }
     }
 
-    /// Makes the unfinished records up to `last` unsettled: the earlier leader has handed them all out. Returns false if
-    /// they reach the limit of unsettled records first.
-    pub(super) fn open_through(&mut self, last: u64) -> bool {
+    /// Makes the unfinished records up to `last` unsettled: the earlier leader has handed them all out. It stops at the
+    /// core's limit.
+    pub(super) fn open_through(&mut self, last: u64) {
         while self.next <= last {
             let offset = self.next;
             if let Some(end) = self.ahead.end_of(offset) {
@@ -262,7 +310,7 @@ impl Group {
                 continue;
             }
             if !self.dead.contains(&offset) && !self.redriven.contains_key(&offset) {
-                if self.open.len() >= self.limits.unsettled {
+                if self.open.len() >= MAX_GROUP_HELD_PER_CORE {
                     break;
                 }
                 let delivery = Delivery {
@@ -276,6 +324,5 @@ impl Group {
             self.next += 1;
         }
         self.ahead.remove_below(self.next);
-        self.next > last
     }
 }

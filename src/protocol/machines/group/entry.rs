@@ -3,7 +3,7 @@
 //!
 //! * The cursor log has one key for each group: its name. The value is the position and the generation it was written
 //!   at, eight little-endian bytes each, then 12-byte cells with failure counts and the ranges finished out of order
-//!   (see `progress.rs`). A delete removes the group.
+//!   (see `cursor.rs`). A delete removes the group.
 //! * The dead-letter log has one key for each *entry* (a dead letter): the offset in twenty decimal digits, a slash,
 //!   the group's name. The value is one byte (0 dead, 1 redriven) and the generation. A delete means that the entry was
 //!   discarded, or finished after a redrive.
@@ -23,7 +23,8 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::Restored;
-use super::progress::{CELL_BYTES, Progress};
+use super::cursor::CELL_BYTES;
+use super::progress::Progress;
 use crate::ids::Generation;
 
 /// Digits of an offset in a key: as many as the largest needs, so that keys sort as offsets do.

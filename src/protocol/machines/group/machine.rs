@@ -7,12 +7,15 @@ use storage_uring::offsets::Offsets;
 
 use super::admin::Deleting;
 use super::claims::Moment;
+use super::discards::Discards;
 use super::due::Due;
 use super::members::{Burial, Holder, Pollers};
+use super::notices::Notices;
 use super::polls::{ActivePoll, WaitingPoll};
 use super::progress::{Failures, Progress};
 use super::queue::QueueGroup;
 use super::ready::ReadyQueue;
+use super::replay::Replay;
 use super::settle::{CursorWriter, EntryWrite};
 use super::waits::Wait;
 use super::{DeadEntry, GroupAction, GroupLimits, GroupOp, GroupRefusal, GroupReply, Restored};
@@ -98,6 +101,7 @@ pub struct Group {
     pub(super) ahead: Offsets,
     /// The number of failed deliveries of each unfinished record, including counts restored from the `cursors` log.
     pub(super) failures: Failures,
+    pub(super) discards: Discards,
     pub(super) entry_writes: BTreeMap<u64, EntryWrite>,
     /// The history of the unsettled records that are becoming dead letters.
     pub(super) burials: BTreeMap<u64, Burial>,
@@ -107,7 +111,11 @@ pub struct Group {
     pub(super) waits: Vec<Wait>,
     pub(super) pollers: Pollers,
     pub(super) deleting: Option<Deleting>,
+    pub(super) replay: Option<Replay>,
     pub(super) actions: VecDeque<GroupAction>,
+    pub(super) notices: Notices,
+    /// See [`QueueGroup::set_crowded`].
+    pub(super) is_crowded: bool,
     /// A member has polled the group since the group was restored. Deleting the group clears this.
     pub(super) has_members: bool,
     pub(super) last_asked: MonoTime,
@@ -161,6 +169,8 @@ impl Group {
             dead: BTreeSet::new(),
             ahead: progress.finished.clone(),
             failures: progress.failures.clone(),
+            discards: progress.discards.clone(),
+            replay: progress.is_replaying.then(Replay::default),
             entry_writes: BTreeMap::new(),
             burials: BTreeMap::new(),
             cursor: CursorWriter::new(restored.position, progress),
@@ -170,6 +180,8 @@ impl Group {
             pollers: Pollers::default(),
             deleting: None,
             actions: VecDeque::new(),
+            notices: Notices::default(),
+            is_crowded: false,
             has_members: false,
             last_asked: now,
             defers_acks: false,
@@ -241,7 +253,7 @@ impl Group {
             }
             GroupOp::Redrive { offset } => self.on_redrive(ticket, offset),
             GroupOp::Discard { offset } => self.on_discard(ticket, offset),
-            GroupOp::Seek { to, if_new } => self.on_seek(ticket, to, if_new),
+            GroupOp::Seek { to, if_new } => self.on_seek(now, ticket, to, if_new),
             GroupOp::Describe => {
                 let info = self.describe();
                 self.answer(ticket, Ok(GroupReply::Info(info)));
@@ -287,7 +299,8 @@ impl Group {
         let polls = self.polls.iter().map(|poll| poll.until);
         let waits = self.waits.iter().map(|wait| wait.until);
         let polls = polls.chain(waits).filter(|_| !is_reading).min();
-        [claims, polls, self.cursor.retry_at]
+        let replay = self.replay.as_ref().and_then(|replay| replay.retry_at);
+        [claims, polls, self.cursor.retry_at, replay]
             .into_iter()
             .flatten()
             .min()
@@ -320,6 +333,7 @@ impl Group {
             && self.cursor.writing.is_none()
             && self.entry_writes.is_empty()
             && self.deleting.is_none()
+            && !self.is_replaying()
     }
 
     /// How many records, ranges and polls the group holds, as a measure of its memory.
@@ -354,6 +368,7 @@ impl Group {
         let writing = self.cursor.writing.take();
         let cursors = writing.into_iter().flat_map(|write| write.waiters);
         let cursors = cursors.chain(std::mem::take(&mut self.cursor.waiting));
+        let cursors = cursors.chain(self.replay.take().and_then(|replay| replay.waiter));
         tickets.extend(cursors.map(|(ticket, _)| ticket));
         let entries = std::mem::take(&mut self.entry_writes);
         tickets.extend(entries.into_values().filter_map(EntryWrite::waiter));
@@ -415,6 +430,10 @@ impl Group {
         delivery.was_claimed |= matches!(state, DeliveryState::Claimed { .. });
         let old = std::mem::replace(&mut delivery.state, state.clone());
         self.unqueue(offset, &old);
+        self.cursor.has_new_claims |= matches!(
+            state,
+            DeliveryState::Delayed { .. } | DeliveryState::Claimed { .. }
+        );
         match state {
             DeliveryState::Ready => self.queue_ready(offset),
             DeliveryState::Delayed { until, .. } => _ = self.due.delays.insert((until, offset)),
@@ -426,6 +445,7 @@ impl Group {
     /// Forgets an unsettled record.
     pub(super) fn drop_delivery(&mut self, offset: u64) {
         self.cursor.has_progress |= self.failures.remove(&offset).is_some();
+        self.note_change(offset);
         self.burials.remove(&offset);
         let gap = self.after_gap.take_if(|gap| gap.offset == offset);
         self.skipped += gap.filter(|gap| !gap.is_told).map_or(0, |gap| gap.skipped);
@@ -445,6 +465,10 @@ impl Group {
             DeliveryState::Claimed { until, .. } => self.due.claims.remove(&(*until, offset)),
             DeliveryState::Taken | DeliveryState::Writing => return,
         };
+        // A stored delay ends by itself. A hand-over would never find its last write if each of thousands caused another.
+        if self.leaving_since.is_some() && matches!(state, DeliveryState::Delayed { .. }) {
+            return;
+        }
         // Otherwise the next load of the group would bring the claim or delay back from the log.
         self.cursor.has_progress |= !self.cursor.newest_claims().is_empty();
     }
@@ -452,6 +476,7 @@ impl Group {
     /// Marks a record as finished, so that it is not delivered later as a new one.
     pub(super) fn note_finished(&mut self, offset: u64) {
         self.cursor.has_progress |= offset >= self.position;
+        self.note_change(offset);
         if offset >= self.next {
             self.ahead.insert(offset..offset + 1);
         }
@@ -504,6 +529,7 @@ impl Group {
             self.write_entry(offset, EntryWrite::Tidy);
         }
         self.failures = self.failures.split_off(&base);
+        self.cursor.has_progress |= self.discards.trim(base);
         let finished = self.ahead.remove_below(base);
         if self.next < base {
             self.skipped += base - self.next - finished;

@@ -18,18 +18,22 @@
 //! * GRP-3: an ack that moves the position, a redrive, a discard, a skip and the ack of a redriven record are answered
 //!   only when the resulting log write is durable. [`Group::defer_acks`] lifts that for the first of them.
 //! * GRP-4: every request is answered exactly once, or its poll was cancelled.
-//! * GRP-5: memory is bounded by the limits. Only unsettled records, dead letters and waiting polls
-//!   take any; finished records do not.
+//! * GRP-5: memory is bounded by the limits. Only unsettled records, dead letters, discarded records and waiting polls
+//!   take any; acked records do not.
 //! * GRP-6: a range that is stored as finished holds only records that are acked, skipped, dead-lettered or trimmed.
 //! * GRP-7: an ordered group has one batch in flight, which begins at its first unfinished record.
+//! * GRP-8: nothing is delivered while a seek back redrives the dead letters in its range.
 
 mod admin;
 mod claims;
+pub(crate) mod cursor;
+mod discards;
 mod due;
 pub mod entry;
 mod machine;
 pub mod members;
 pub mod names;
+pub mod notices;
 mod order;
 mod polls;
 pub mod progress;
@@ -40,6 +44,11 @@ mod ready;
 mod refusal;
 #[cfg(test)]
 mod repair_tests;
+mod replay;
+#[cfg(test)]
+mod replay_tests;
+#[cfg(test)]
+mod scale_tests;
 mod settle;
 pub mod stored;
 #[cfg(test)]
@@ -75,7 +84,8 @@ pub struct GroupLimits {
     pub poll_bytes: usize,
     /// The most log reads for one poll.
     pub poll_reads: u32,
-    /// With so many records claimed or owed, no new record is delivered. Only redrives exceed it.
+    /// With so many records claimed, no new record is delivered. Owed records count too while the dead letters or the
+    /// core's memory are at their limit. It also bounds the ranges of discarded records that a group remembers.
     pub unsettled: usize,
     /// The most dead letters. At the limit, a record that has used up its attempts stays unsettled.
     pub dead_letters: usize,

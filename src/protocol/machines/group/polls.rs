@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::machine::{AfterGap, Delivery, DeliveryState, Group};
 use super::members::{Cause, Holder};
+use super::notices::Notice;
 use super::ready::Candidate;
 use super::{Delivered, GroupAction, GroupOp, GroupRefusal, GroupReply, Member, Poll, Probe};
 use crate::limits::USUAL_ANSWER_BYTES;
@@ -179,8 +180,9 @@ impl Group {
 
     /// Releases for redelivery the records that this member claimed on its other connections.
     fn reclaim(&mut self, now: MonoTime, by: &Member) {
-        let claims = self.open.iter().chain(&self.redriven);
-        let theirs: Vec<u64> = claims
+        let claims = self.due.claims.iter();
+        let mut theirs: Vec<u64> = claims
+            .filter_map(|(_, offset)| Some((offset, self.delivery(*offset)?)))
             .filter(|(_, delivery)| match &delivery.state {
                 DeliveryState::Claimed { holder, .. } => holder
                     .member
@@ -190,6 +192,7 @@ impl Group {
             })
             .map(|(offset, _)| *offset)
             .collect();
+        theirs.sort_unstable();
         for offset in theirs {
             // An ordered group takes back the rest of a batch with its first record.
             if !self.is_claimed(offset) {
@@ -208,11 +211,16 @@ impl Group {
 
     /// Starts the oldest waiting poll if a record is available, and otherwise answers the polls that have timed out.
     pub(super) fn run_polls(&mut self, now: MonoTime) {
+        self.continue_replay(now);
         self.schedule_saving(now);
         if self.active.is_some() || self.deleting.is_some() {
             return;
         }
         if self.next_work().is_none() {
+            let wants_more = self.is_awaited() && self.next < self.tail && !self.awaits_batch();
+            if wants_more && let Some(limit) = self.limit_on_new() {
+                self.notify(now, limit);
+            }
             return self.expire_polls(now);
         }
         while let Some(poll) = self.polls.pop_front() {
@@ -251,22 +259,44 @@ impl Group {
 
     /// The next offset to deliver; redeliveries come before new records.
     fn next_work(&mut self) -> Option<u64> {
-        if self.awaits_batch() {
+        if self.awaits_batch() || self.is_replaying() {
             return None;
         }
-        let redelivery = self.ready.lowest().filter(|offset| *offset < self.tail);
-        if self.is_ordered && redelivery.is_some() {
-            // In a group that was loaded from its logs, a redriven record may lie beyond unfinished ones.
+        // After a load or a seek, a redriven record may lie beyond unfinished ones. It is delivered in its place.
+        if self.ready.lowest().is_none_or(|offset| offset >= self.next) {
             self.pass_finished();
-            return redelivery.min(Some(self.next));
         }
+        let redelivery = self.ready.lowest();
+        let redelivery = redelivery.filter(|offset| *offset < self.next.min(self.tail));
         redelivery.or_else(|| self.next_new())
     }
 
     /// The first record that has not been delivered since the group was loaded, if the limits allow its delivery.
     fn next_new(&mut self) -> Option<u64> {
         self.pass_finished();
-        (self.next < self.tail && self.unsettled() < self.limits.unsettled).then_some(self.next)
+        (self.next < self.tail && self.limit_on_new().is_none()).then_some(self.next)
+    }
+
+    /// The limit that keeps new records from being delivered, if any. Records that wait for a retry count only when
+    /// more of them would have nowhere to go.
+    fn limit_on_new(&self) -> Option<Notice> {
+        let unsettled = self.unsettled();
+        if unsettled < self.limits.unsettled {
+            return None;
+        }
+        let claimed = unsettled - self.ready.len() - self.due.delays.len();
+        // Redriven records that wait for their place must not keep the records before them from being delivered.
+        let waits_for_place = self.ready.lowest().is_some_and(|at| at >= self.next);
+        let waiting = unsettled - if waits_for_place { self.ready.len() } else { 0 };
+        if claimed >= self.limits.unsettled {
+            Some(Notice::ClaimsFull(claimed))
+        } else if waiting < self.limits.unsettled {
+            None
+        } else if self.are_dead_letters_full() {
+            Some(Notice::DeadLettersFull(unsettled))
+        } else {
+            self.is_crowded.then_some(Notice::CoreCrowded(unsettled))
+        }
     }
 
     /// The next offset to deliver to a probe, or to an ordinary poll.
@@ -274,7 +304,7 @@ impl Group {
         let Some(probe) = probe else {
             return self.next_work();
         };
-        let best = if self.is_ordered {
+        let best = if self.is_ordered || self.is_replaying() {
             let offset = self.next_work()?;
             let failures = self.failures.get(&offset).copied().unwrap_or(0);
             Candidate { failures, offset }
@@ -307,6 +337,9 @@ impl Group {
             }
             self.open_through(offset);
             self.tell_first_open_of_skips(0);
+            if self.next == offset {
+                return None;
+            }
         }
     }
 
@@ -331,10 +364,13 @@ impl Group {
 
     /// Whether this record may be handed out now, to a probe or to an ordinary poll.
     fn may_take(&mut self, offset: u64, probe: Option<Probe>) -> bool {
-        if probe.is_some() || self.is_ordered {
+        if probe.is_some() || self.is_ordered || self.is_replaying() {
             return self.next_for(probe) == Some(offset);
         }
-        self.ready.contains(offset) || self.next_new() == Some(offset)
+        if offset >= self.next {
+            self.pass_finished();
+        }
+        (offset < self.next && self.ready.contains(offset)) || self.next_new() == Some(offset)
     }
 
     /// See [`ALONE_AFTER_FAILURES`].

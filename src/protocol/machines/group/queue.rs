@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use super::GroupLimits;
+use super::cursor::stored_lost;
 use super::machine::{Delivery, DeliveryState, Group};
-use super::progress::stored_lost;
+use super::notices::Notice;
 use crate::catalog::queue::{GroupOrder, QueueSettings};
 use crate::machines::MonoTime;
 
@@ -38,6 +39,16 @@ pub trait QueueGroup {
 
     /// How many records were deleted before the group had finished them, if the log starts at `base`.
     fn lost_below(&self, base: u64) -> u64;
+
+    /// Says whether the core's groups are near their common limit. A group with many unsettled records then gets no new
+    /// ones, so that the limit, which refuses all polls, stops neither its retries nor the other groups.
+    fn set_crowded(&mut self, is_crowded: bool);
+
+    /// Says that the common limit has refused a poll of this group.
+    fn on_poll_refused(&mut self, now: MonoTime);
+
+    /// Call it until `None` after every input.
+    fn poll_notice(&mut self) -> Option<Notice>;
 }
 
 impl QueueGroup for Group {
@@ -113,8 +124,21 @@ impl QueueGroup for Group {
         let listed = listed
             .filter(|offset| !self.ahead.contains(*offset))
             .count() as u64;
-        let new = super::stored::count_outside(&undelivered, &self.ahead) - listed;
+        let finished = self.ahead.count_within(undelivered.clone());
+        let new = undelivered.end - undelivered.start - finished - listed;
         self.lost + unsettled.count() as u64 + new
+    }
+
+    fn set_crowded(&mut self, is_crowded: bool) {
+        self.is_crowded = is_crowded;
+    }
+
+    fn on_poll_refused(&mut self, now: MonoTime) {
+        self.notify(now, Notice::CoreFull);
+    }
+
+    fn poll_notice(&mut self) -> Option<Notice> {
+        self.notices.pending.pop()
     }
 }
 

@@ -274,7 +274,7 @@ fn a_deletion_follows_the_write_of_the_first_poll() {
         rig.ask(GroupOp::Delete),
         GroupReply::Deleted { existed: true }
     );
-    assert_eq!(rig.cursor, None);
+    assert_eq!(rig.cursor(), None);
 }
 
 #[test]
@@ -307,7 +307,7 @@ fn a_trim_makes_no_group_of_a_name_that_was_only_described_or_is_deleted() {
         rig.base = base;
         rig.ask(GroupOp::Describe);
         rig.pass(2000);
-        assert!(!rig.group.exists() && rig.cursor.is_none());
+        assert!(!rig.group.exists() && rig.cursor().is_none());
         assert_eq!(rig.poll(1)[0].0, base);
         rig.ask(GroupOp::Delete);
     }

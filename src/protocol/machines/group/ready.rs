@@ -29,6 +29,10 @@ impl ReadyQueue {
         }
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.by_offset.len()
+    }
+
     pub(super) fn contains(&self, offset: u64) -> bool {
         self.by_offset.contains_key(&offset)
     }

@@ -6,7 +6,7 @@ use super::admin::AfterWrite;
 use super::claims::Claims;
 use super::machine::{DeliveryState, Group};
 use super::members::Cause;
-use super::progress::Progress;
+use super::progress::{Changes, Progress};
 use super::{DeadEntry, GroupAction, GroupRefusal, GroupReply};
 use crate::machines::MonoTime;
 use crate::machines::cache::CacheFailure;
@@ -22,9 +22,11 @@ pub(super) enum EntryWrite {
     /// Deletes the dead-letter entry of a redriven record that was acked or skipped.
     Finish {
         waiter: u64,
+        is_skip: bool,
     },
+    /// `waiter` is `None` for a seek back.
     Redrive {
-        waiter: u64,
+        waiter: Option<u64>,
     },
     Discard {
         waiter: u64,
@@ -47,10 +49,8 @@ impl EntryWrite {
     /// The ticket of the request that waits for this write.
     pub(super) fn waiter(self) -> Option<u64> {
         match self {
-            Self::Bury { waiter } => waiter,
-            Self::Finish { waiter } | Self::Redrive { waiter } | Self::Discard { waiter } => {
-                Some(waiter)
-            }
+            Self::Bury { waiter } | Self::Redrive { waiter } => waiter,
+            Self::Finish { waiter, .. } | Self::Discard { waiter } => Some(waiter),
             Self::Tidy | Self::Delete => None,
         }
     }
@@ -62,6 +62,8 @@ pub(super) struct CursorWrite {
     /// The position being written; `None` deletes the stored one.
     pub position: Option<u64>,
     pub progress: Progress,
+    /// `progress` has only the changes since the write before.
+    pub is_update: bool,
     pub claims: Claims,
     pub lost: u64,
     /// It only records that the group exists, so it is not retried, and its failure does not keep the group in memory.
@@ -75,7 +77,8 @@ pub(super) struct CursorWrite {
 pub(super) struct CursorWriter {
     /// The durable position.
     pub committed: Option<u64>,
-    committed_progress: Progress,
+    /// `None` after an update.
+    committed_progress: Option<Progress>,
     pub committed_claims: Claims,
     pub committed_lost: u64,
     /// The log may hold a newer position than `committed`, because a write ended with an unknown outcome.
@@ -88,6 +91,9 @@ pub(super) struct CursorWriter {
     /// The out-of-order acks or failure counts (the *progress*) have changed since the last write began, or a claim that
     /// it may hold has ended.
     pub has_progress: bool,
+    pub changes: Option<Changes>,
+    /// A claim or delay has begun or moved since [`Group::save_claims`] last looked.
+    pub has_new_claims: bool,
     /// The requests that wait for the next write: their tickets, and the answers to send.
     pub waiting: Vec<(u64, AfterWrite)>,
     /// When to retry a failed write, or to write changed progress.
@@ -98,9 +104,15 @@ impl CursorWriter {
     pub(super) fn new(committed: Option<u64>, committed_progress: Progress) -> Self {
         Self {
             committed,
-            committed_progress,
+            committed_progress: Some(committed_progress),
             ..Self::default()
         }
+    }
+
+    /// Whether the durable position has the mark of a seek back that is not complete.
+    pub(super) fn has_replay_mark(&self) -> bool {
+        let progress = self.committed_progress.as_ref();
+        progress.is_some_and(|progress| progress.is_replaying)
     }
 
     /// The claims that the log has once the write in flight is durable.
@@ -131,7 +143,11 @@ impl Group {
         }
         if self.redriven.contains_key(&offset) {
             self.set_state(offset, DeliveryState::Writing);
-            return self.write_entry(offset, EntryWrite::Finish { waiter: ticket });
+            let write = EntryWrite::Finish {
+                waiter: ticket,
+                is_skip: false,
+            };
+            return self.write_entry(offset, write);
         }
         self.drop_delivery(offset);
         if self.lowest_open() > self.position && !self.defers_acks {
@@ -310,7 +326,7 @@ impl Group {
         self.write_entry(offset, EntryWrite::Bury { waiter });
     }
 
-    fn are_dead_letters_full(&self) -> bool {
+    pub(super) fn are_dead_letters_full(&self) -> bool {
         let room = self.limits.dead_letters.saturating_sub(self.dead.len());
         let writes = self.entry_writes.values();
         let burials = writes.filter(|write| matches!(write, EntryWrite::Bury { .. }));
@@ -354,9 +370,14 @@ impl Group {
                 self.advance();
             }
             (EntryWrite::Bury { .. }, Err(_)) => self.put_off(now, offset),
-            (EntryWrite::Finish { .. }, Ok(())) => {
+            (EntryWrite::Finish { is_skip, .. }, Ok(())) => {
                 self.drop_delivery(offset);
-                self.note_finished(offset);
+                if is_skip {
+                    self.note_discarded(now, offset);
+                } else if self.replay.is_none() {
+                    // Otherwise a seek back has come after the ack, and replays the record.
+                    self.note_finished(offset);
+                }
             }
             // The ack was not stored, so the record is redelivered or dead-lettered again.
             (EntryWrite::Finish { .. }, Err(_)) => {
@@ -374,11 +395,14 @@ impl Group {
             }
             (EntryWrite::Discard { .. }, Ok(())) => {
                 self.dead.remove(&offset);
-                self.note_finished(offset);
+                self.note_discarded(now, offset);
             }
             (EntryWrite::Redrive { .. } | EntryWrite::Discard { .. }, Err(_)) => {}
             (EntryWrite::Tidy, _) => {}
             (EntryWrite::Delete, result) => self.on_deleted_entry(offset, result),
+        }
+        if let Err(failure) = result {
+            self.pause_replay(now, failure);
         }
         let is_finishing = matches!(
             write,
@@ -387,7 +411,8 @@ impl Group {
         match write.waiter() {
             // Without its entry, only the position or its progress keeps the record from being delivered again.
             Some(ticket) if is_finishing && outcome.is_ok() => {
-                if offset >= self.position {
+                let is_ack = matches!(write, EntryWrite::Finish { is_skip: false, .. });
+                if offset >= self.position || !is_ack {
                     self.answer_after_write(ticket);
                 } else {
                     self.confirm_finished(ticket, offset);
@@ -422,12 +447,16 @@ impl Group {
         };
         let waiters = std::mem::take(&mut self.cursor.waiting);
         self.cursor.has_progress = false;
-        let progress = position.map_or_else(Progress::default, |_| self.progress());
+        let update = self.take_update();
+        let is_update = update.is_some();
+        let progress = update.or_else(|| position.map(|_| self.progress()));
+        let progress = progress.unwrap_or_default();
         let claims = position.map_or_else(Claims::default, |_| self.claims());
         self.cursor.is_dirty = false;
         self.cursor.retry_at = None;
         let is_durable = position == self.cursor.committed
-            && progress == self.cursor.committed_progress
+            && !is_update
+            && self.cursor.committed_progress.as_ref() == Some(&progress)
             && claims == self.cursor.committed_claims
             && self.lost == self.cursor.committed_lost;
         if position.is_some() && is_durable && !self.cursor.is_in_doubt {
@@ -436,9 +465,13 @@ impl Group {
             }
             return;
         }
+        if !is_update {
+            self.track_changes(progress.items());
+        }
         self.cursor.writing = Some(CursorWrite {
             position,
             progress,
+            is_update,
             claims,
             lost: position.map_or(0, |_| self.lost),
             is_optional: false,
@@ -453,6 +486,7 @@ impl Group {
         let Some(CursorWrite {
             position,
             progress,
+            is_update,
             claims,
             lost,
             is_optional,
@@ -466,7 +500,7 @@ impl Group {
             Ok(()) => {
                 self.cursor.committed = position;
                 self.cursor.is_in_doubt = false;
-                self.cursor.committed_progress = progress;
+                self.cursor.committed_progress = (!is_update).then_some(progress);
                 self.cursor.committed_claims = claims;
                 self.cursor.committed_lost = lost;
             }
@@ -476,7 +510,11 @@ impl Group {
                     failure,
                     CacheFailure::QuorumTimeout | CacheFailure::LeadershipLost
                 );
-                self.cursor.has_progress |= progress != self.cursor.committed_progress
+                // The log may or may not have this write, so no update can follow it.
+                self.cursor.changes = None;
+                self.pause_replay(now, failure);
+                self.cursor.has_progress |= is_update
+                    || self.cursor.committed_progress != Some(progress)
                     || lost != self.cursor.committed_lost
                     || (self.defers_acks && position != self.cursor.committed);
                 self.cursor.is_dirty = true;
@@ -519,10 +557,10 @@ mod tests {
             ..Restored::default()
         };
         let mut group = Group::new(GroupLimits::default(), MonoTime::ZERO, restored, 0, 100);
-        group.on_seek(1, SeekTo::Latest, false);
+        group.on_seek(MonoTime::ZERO, 1, SeekTo::Latest, false);
         group.on_cursor_written(MonoTime::ZERO, Err(CacheFailure::QuorumTimeout));
         while group.poll_action().is_some() {}
-        group.on_seek(2, SeekTo::Offset(5), false);
+        group.on_seek(MonoTime::ZERO, 2, SeekTo::Offset(5), false);
         assert!(matches!(
             group.poll_action(),
             Some(GroupAction::WriteCursor { position: Some(5) })

@@ -1,11 +1,10 @@
 //! What a group has yet to finish in a shard, read from its two logs without loading its machine.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
-use storage_uring::offsets::Offsets;
-
+use super::cursor::{Cursor, stored_lost};
 use super::entry::{KnownEnds, of_position_value};
-use super::progress::{Progress, stored_lost};
 use crate::machines::cache::CacheIndex;
 
 /// The indexes of a shard's cursor log and dead-letter log. A log that holds nothing has none.
@@ -21,12 +20,13 @@ pub struct GroupLogs<'a> {
 pub struct StoredGroup<'a> {
     logs: &'a GroupLogs<'a>,
     name: &'a str,
+    /// Its latest record, which may be an update.
     value: Option<&'a [u8]>,
 }
 
 impl<'a> GroupLogs<'a> {
     pub fn group(&'a self, name: &'a str) -> StoredGroup<'a> {
-        let value = self.cursors.and_then(|cursors| cursors.resident(name));
+        let value = self.cursors.and_then(|cursors| cursors.latest(name));
         StoredGroup {
             logs: self,
             name,
@@ -112,11 +112,25 @@ impl<'a> StoredGroup<'a> {
             return redriven;
         }
         let ahead = from..offsets.end;
-        let finished = Progress::decode(self.value, &self.logs.ends).finished;
+        let cursor = self.cursor();
+        // A failover may have replaced the records from this offset on.
+        let end = cursor
+            .as_ref()
+            .map_or(0, |cursor| self.logs.ends.end_of(cursor.generation));
+        let finished = cursor.as_ref().map(|cursor| &cursor.progress.finished);
+        let is_finished = |offset| offset < end && finished.is_some_and(|all| all.contains(offset));
         let letters = self.logs.letters.into_iter();
         let listed = letters.flat_map(|letters| letters.letters_among(self.name, ahead.clone()));
-        let listed = listed.filter(|offset| !finished.contains(*offset)).count() as u64;
-        count_outside(&ahead, &finished) - listed + redriven
+        let listed = listed.filter(|offset| !is_finished(*offset)).count() as u64;
+        let finished = finished.map_or(0, |all| all.count_within(from..ahead.end.min(end)));
+        ahead.end - from - finished - listed + redriven
+    }
+
+    /// The group's whole value.
+    fn cursor(&self) -> Option<Cow<'a, Cursor>> {
+        let decoded = self.logs.cursors?.decoded_cursor(self.name);
+        let decoded = decoded.map(Cow::Borrowed);
+        decoded.or_else(|| Cursor::decode(self.value?).map(Cow::Owned))
     }
 
     /// How many records were deleted before the group had finished them, since it was created.
@@ -130,13 +144,4 @@ impl<'a> StoredGroup<'a> {
         let letters = self.logs.letters;
         letters.map_or(0, |letters| letters.count_redriven(self.name, offsets)) as u64
     }
-}
-
-/// How many of `offsets` are not in `finished`.
-pub(super) fn count_outside(offsets: &Range<u64>, finished: &Offsets) -> u64 {
-    let overlaps = finished.iter().map(|range| {
-        let end = range.end.min(offsets.end);
-        end.saturating_sub(range.start.max(offsets.start))
-    });
-    offsets.end - offsets.start - overlaps.sum::<u64>()
 }

@@ -1,23 +1,98 @@
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::entry::{KnownEnds, restore};
+use super::entry::{KnownEnds, dead_key, restore};
 use super::progress::Progress;
 use super::queue::QueueGroup;
 use super::*;
 use crate::catalog::queue::QueueSettings;
 use crate::ids::Generation;
 use crate::machines::MonoTime;
+use crate::machines::cache::{CacheIndex, CacheLog, Copy, LogIndex, StagedWrite};
 
 fn wall_ms(now: MonoTime) -> u64 {
     1_800_000_000_000 + now.since(MonoTime::ZERO).as_millis() as u64
 }
 
+/// A cursor log with the one group `g`, and its index.
+pub(super) struct CursorLog {
+    pub index: CacheIndex,
+    pub records: Vec<Bytes>,
+    base: u64,
+    /// The bytes of all records that were ever appended.
+    pub appended_bytes: usize,
+}
+
+impl CursorLog {
+    /// The log that starts with `records`, as a broker loads it.
+    pub(super) fn of(records: Vec<Bytes>) -> Self {
+        let LogIndex::Values(mut index) = LogIndex::new(CacheLog::Cursors, 0) else {
+            unreachable!()
+        };
+        for (offset, record) in (0..).zip(&records) {
+            index.replay(offset, record).unwrap();
+        }
+        Self {
+            index,
+            records,
+            base: 0,
+            appended_bytes: 0,
+        }
+    }
+
+    /// Appends a value or a delete. A compaction pass may begin while that write is in flight.
+    fn write(&mut self, value: Option<Bytes>, is_compacted: bool) {
+        let key = Arc::from("g");
+        let write = match value {
+            Some(value) => Some(self.index.stage_put(&key, &value, None, 0)),
+            None => self.index.stage_delete(&key, 0),
+        };
+        if is_compacted {
+            self.compact(write);
+        } else if let Some(write) = write {
+            self.append(write);
+        }
+    }
+
+    pub(super) fn compact(&mut self, in_flight: Option<StagedWrite>) {
+        let cut = self.index.begin_compaction();
+        // The second round is for a record that the first has found busy.
+        for in_flight in [in_flight, None] {
+            let mut writes = Vec::from_iter(in_flight);
+            for (offset, record) in (self.base..cut).zip(&self.records) {
+                if let Copy::Staged(copy) = self.index.stage_copy(offset, record).unwrap() {
+                    writes.push(copy);
+                }
+            }
+            for write in writes {
+                self.append(write);
+            }
+        }
+        assert_eq!(self.index.log_use().live_below_cut(), Some(0));
+        self.index.end_compaction(true);
+        self.records.drain(..(cut - self.base) as usize);
+        self.base = cut;
+    }
+
+    fn append(&mut self, write: StagedWrite) {
+        self.appended_bytes += write.record().len();
+        self.records.push(write.record().clone());
+        self.index.applied(write, self.index.next_offset(), 0);
+    }
+}
+
 /// A consumer group's machine, with a fake storage that completes every read and write immediately.
 pub(super) struct Rig {
     pub group: Group,
-    pub cursor: Option<Bytes>,
+    pub log: CursorLog,
+    pub letters: BTreeMap<u64, DeadEntry>,
+    /// After so many writes, the others are lost, as in a crash.
+    pub writes_left: usize,
+    /// The next write of the position meets a compaction pass.
+    pub compacts: bool,
     pub now: MonoTime,
     pub base: u64,
     pub tail: u64,
@@ -40,7 +115,10 @@ impl Rig {
         let (now, limits) = (MonoTime::ZERO, limits_without_delays());
         Self {
             group: Group::new(limits, now, Default::default(), 0, tail),
-            cursor: None,
+            log: CursorLog::of(Vec::new()),
+            letters: BTreeMap::new(),
+            writes_left: usize::MAX,
+            compacts: false,
             now,
             base: 0,
             tail,
@@ -50,9 +128,21 @@ impl Rig {
         }
     }
 
+    /// The group's whole value in the cursor log.
+    pub(super) fn cursor(&self) -> Option<Bytes> {
+        self.log.index.resident("g").cloned()
+    }
+
     pub(super) fn restart(&mut self) {
-        let (ends, cursor) = (KnownEnds::default(), self.cursor.as_deref());
-        let restored = restore("g", &ends, cursor, std::iter::empty()).unwrap();
+        self.writes_left = usize::MAX;
+        self.log = CursorLog::of(std::mem::take(&mut self.log.records));
+        let stored = self.cursor();
+        let (ends, cursor) = (KnownEnds::default(), stored.as_deref());
+        let letters = self.letters.iter();
+        let letters = letters.map(|(at, entry)| (dead_key("g", *at), entry.value(Generation(1))));
+        let letters = Vec::from_iter(letters);
+        let letters = letters.iter().map(|(key, value)| (&**key, Some(value)));
+        let restored = restore("g", &ends, cursor, letters).unwrap();
         let (progress, limits) = (Progress::decode(cursor, &ends), limits_without_delays());
         self.group = Group::resume(limits, self.now, restored, progress, self.base, self.tail);
         let (value, wall_ms) = (cursor.unwrap_or_default(), wall_ms(self.now));
@@ -72,12 +162,19 @@ impl Rig {
                     group.on_records(now, from, vec![Bytes::new(); count])
                 }
                 GroupAction::Answer { result, .. } => reply = Some(result.unwrap()),
+                GroupAction::WriteCursor { .. } | GroupAction::WriteEntry { .. }
+                    if self.writes_left == 0 => {}
                 GroupAction::WriteCursor { position } => {
+                    self.writes_left -= 1;
                     self.cursor_writes += 1;
-                    self.cursor = position.map(|at| group.cursor_value(at, Generation(1)));
+                    let value = position.map(|at| group.cursor_value(at, Generation(1)));
+                    self.log.write(value, std::mem::take(&mut self.compacts));
                     group.on_cursor_written(now, Ok(()));
                 }
-                GroupAction::WriteEntry { offset, .. } => {
+                GroupAction::WriteEntry { offset, entry } => {
+                    self.writes_left -= 1;
+                    self.letters.remove(&offset);
+                    self.letters.extend(entry.map(|entry| (offset, entry)));
                     group.on_entry_written(now, offset, Ok(()))
                 }
             }
@@ -222,11 +319,11 @@ fn stored_claims_change_no_progress() {
     rig.ack([0, 3, 4]);
     rig.nack(7, 1, 5);
     rig.pass(1_000);
-    let plain = rig.cursor.clone();
+    let plain = rig.cursor();
     rig.hand_over(0);
-    assert_ne!(rig.cursor, plain);
+    assert_ne!(rig.cursor(), plain);
     let decode = |value: &Option<Bytes>| Progress::decode(value.as_deref(), &KnownEnds::default());
-    assert_eq!(decode(&rig.cursor), decode(&plain));
+    assert_eq!(decode(&rig.cursor()), decode(&plain));
 }
 
 #[test]

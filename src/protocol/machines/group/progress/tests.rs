@@ -1,7 +1,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::super::entry::{dead_key, restore};
+use super::super::cursor::CELL_BYTES;
+use super::super::entry::{POSITION_BYTES, dead_key, of_position_value, restore};
 use super::super::tests::Rig;
 use super::super::{DeadEntry, GroupAction, GroupOp, GroupReply, Poll, SeekTo};
 use super::*;
@@ -17,7 +18,7 @@ fn a_record_that_fails_once_in_each_hourly_run_becomes_a_dead_letter() {
         assert_eq!(rig.group.dead.contains(&0), run == 5);
         rig.restart();
     }
-    assert_eq!(rig.cursor, Some(position_value(1, Generation(1))));
+    assert_eq!(rig.cursor(), Some(position_value(1, Generation(1))));
 }
 
 #[test]
@@ -101,7 +102,7 @@ fn acks_past_an_unfinished_record_are_stored_within_a_second() {
     rig.restart();
     assert_eq!(rig.offsets()[..3], [0, 150, 200]);
     rig.ack([150, 0]);
-    assert_eq!(rig.cursor, Some(position_value(200, Generation(1))));
+    assert_eq!(rig.cursor(), Some(position_value(200, Generation(1))));
 }
 
 #[test]
@@ -111,7 +112,7 @@ fn as_many_gaps_as_a_group_may_have_are_stored() {
         rig.ack(batch.iter().copied().filter(|at| at % 2 == 1));
     }
     rig.pass(500);
-    assert!(rig.cursor.as_ref().unwrap().len() < 64 << 10);
+    assert!(rig.cursor().as_ref().unwrap().len() < 64 << 10);
     rig.restart();
     let again = Vec::from_iter((0..11).flat_map(|_| rig.offsets()));
     assert_eq!(again, Vec::from_iter((0..19_998).step_by(2)));
@@ -180,6 +181,7 @@ fn sample() -> Progress {
         failures: Failures::from([(5, 2), (8, 1)]),
         finished,
         skipped: 3,
+        ..Progress::default()
     }
 }
 
@@ -201,6 +203,40 @@ fn the_value_is_as_documented() {
     let mut later = value.to_vec();
     later[POSITION_BYTES + 2 * CELL_BYTES + 8] = 2;
     assert_eq!(decode(&later).finished, Offsets::default());
+}
+
+#[test]
+fn the_second_part_of_the_list_is_as_documented() {
+    let mut cursor = Cursor::at(5, Generation(1));
+    cursor.is_update = true;
+    cursor.progress = sample();
+    cursor.progress.discards.offsets.insert(2..4);
+    cursor.progress.discards.forgotten_below = 1;
+    let value = cursor.encode();
+    let cells = value[POSITION_BYTES..].chunks(CELL_BYTES);
+    let list = Vec::from_iter(cells.flat_map(|cell| &cell[8..]).copied());
+    let first_part = [1, 3, 1, 2, 1, 0xC8, 1];
+    let second_part = [1, 1, 1, 2, 2, 6, 2, 4, 1];
+    assert_eq!(
+        list,
+        [&first_part[..], &[0x80; 10], &second_part, &[0; 2]].concat()
+    );
+    assert_eq!(Cursor::decode(&value), Some(cursor));
+}
+
+#[test]
+fn a_progress_too_large_for_a_record_loses_counts_and_ranges_but_no_discards() {
+    let mut cursor = Cursor::at(0, Generation(1));
+    let far_apart = (1..500_000).map(|n| n << 40..(n << 40) + (1 << 30));
+    cursor.progress = sample();
+    cursor.progress.finished.extend(far_apart);
+    cursor.progress.discards.offsets.insert(6..7);
+    let value = cursor.encode();
+    assert!(value.len() + 1024 < crate::limits::MAX_RECORD_BYTES as usize);
+    let read = Cursor::decode(&value).unwrap().progress;
+    assert_eq!(read.discards, cursor.progress.discards);
+    let mut ranges = read.finished.iter().zip(cursor.progress.finished.iter());
+    assert!(ranges.len() > 300_000 && ranges.all(|(read, stored)| read == stored));
 }
 
 #[test]
@@ -284,7 +320,10 @@ fn a_dead_letter_is_stored_before_the_position_and_discarded_after_it() {
         [GroupAction::WriteEntry { .. }]
     ));
     group.on_cursor_written(now, Ok(()));
-    // The write that was in flight has stored the position, so no second one is needed.
+    // The write that was in flight has stored the position, but not the discard.
+    let write = GroupAction::WriteCursor { position: Some(1) };
+    assert_eq!(actions(group), [write]);
+    group.on_cursor_written(now, Ok(()));
     assert!(matches!(
         actions(group)[..],
         [GroupAction::Answer {
@@ -292,4 +331,8 @@ fn a_dead_letter_is_stored_before_the_position_and_discarded_after_it() {
             result: Ok(_)
         }]
     ));
+
+    // A value that is durable already is not written again.
+    group.answer_after_write(3);
+    assert!(matches!(actions(group)[..], [GroupAction::Answer { .. }]));
 }
