@@ -210,10 +210,16 @@ fn a_dead_letter_is_finished_only_once_the_position_past_it_is_durable() {
             group.on_entry_written(now, offset, Ok(()));
             deliver(&mut group, 4);
         }
+        let is_discard = matches!(finish, GroupOp::Discard { .. });
         group.on_request(now, 9, finish);
         group.on_entry_written(now, offset, Ok(()));
         assert!(!is_answered(&mut group));
         group.on_cursor_written(now, Ok(()));
+        if is_discard {
+            // The write that was in flight does not have the discard yet.
+            assert!(!is_answered(&mut group));
+            group.on_cursor_written(now, Ok(()));
+        }
         assert!(is_answered(&mut group));
     }
 }

@@ -191,7 +191,7 @@ impl World {
             return;
         }
         self.claims.clear();
-        self.attempts.retain(|at, _| self.redriven.contains(at));
+        self.attempts.clear();
         if self.rng.chance(40) {
             self.ask(Asked::Delete, GroupOp::Delete);
             while !self.writes.is_empty() {
@@ -200,14 +200,12 @@ impl World {
             self.acked.clear();
             self.dead_lettered.clear();
             self.discarded.clear();
-            self.attempts.clear();
             return;
         }
         let to = self.base + self.rng.below(self.tail - self.base + 1);
         // After a failed write the machine may be ahead of the disk, so only its own position tells the direction.
         if to <= self.group.lowest_position() {
             self.acked.retain(|at| *at < to);
-            self.attempts.retain(|at, _| *at < to);
             self.dead_lettered
                 .retain(|at| *at < to || self.discarded.contains(at));
         }

@@ -156,6 +156,7 @@ impl Group {
         // A seek ends all claims. Dead letters being written still complete, and redriven records stay due for
         // redelivery.
         self.forget_deliveries();
+        self.reset_redriven();
         self.position = offset;
         self.next = offset;
         self.skipped = 0;
@@ -167,6 +168,21 @@ impl Group {
         }
         self.cursor.is_dirty = true;
         self.write_cursor();
+    }
+
+    /// Ends the claims and delays of the redriven records, and resets their attempts.
+    fn reset_redriven(&mut self) {
+        let mut owed = Vec::new();
+        for (offset, delivery) in &mut self.redriven {
+            delivery.attempts = 0;
+            if !matches!(delivery.state, DeliveryState::Writing) {
+                owed.push(*offset);
+            }
+        }
+        for offset in owed {
+            self.drop_delivery(offset);
+            self.owe_redriven(offset);
+        }
     }
 
     pub(super) fn describe(&self) -> GroupInfo {
@@ -206,6 +222,7 @@ impl Group {
     /// after the last.
     fn delete_entries(&mut self) {
         let left = self.dead.iter().chain(self.redriven.keys());
+        let left = left.chain(&self.untidy);
         let room = DELETE_QUANTUM.saturating_sub(self.entry_writes.len());
         let next: Vec<u64> = left
             .filter(|offset| !self.entry_writes.contains_key(offset))

@@ -102,6 +102,8 @@ pub struct Group {
     /// The number of failed deliveries of each unfinished record, including counts restored from the `cursors` log.
     pub(super) failures: Failures,
     pub(super) discards: Discards,
+    /// Obsolete dead-letter entries whose deletion has failed. It is repeated once a write of the position has succeeded.
+    pub(super) untidy: BTreeSet<u64>,
     pub(super) entry_writes: BTreeMap<u64, EntryWrite>,
     /// The history of the unsettled records that are becoming dead letters.
     pub(super) burials: BTreeMap<u64, Burial>,
@@ -170,6 +172,7 @@ impl Group {
             ahead: progress.finished.clone(),
             failures: progress.failures.clone(),
             discards: progress.discards.clone(),
+            untidy: BTreeSet::new(),
             replay: progress.is_replaying.then(Replay::default),
             entry_writes: BTreeMap::new(),
             burials: BTreeMap::new(),
@@ -197,10 +200,13 @@ impl Group {
                 DeadEntry::Redriven => group.owe_redriven(offset),
             }
         }
+        let stored_counts = group.failures.len();
         group.failures.retain(|offset, _| {
             let is_open = *offset >= position && !group.ahead.contains(*offset);
             group.redriven.contains_key(offset) || (is_open && !group.dead.contains(offset))
         });
+        // Left in the log, the count of a dead letter would apply again after its redrive.
+        group.cursor.has_progress = group.failures.len() < stored_counts;
         for offset in restored.stale {
             group.write_entry(offset, EntryWrite::Tidy);
         }

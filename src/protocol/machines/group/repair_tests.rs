@@ -169,3 +169,31 @@ fn the_end_of_a_delay_takes_no_claim_back() {
     rig.ack([1]);
     assert_eq!(rig.offsets(), [0]);
 }
+
+#[test]
+fn a_seek_forward_ends_the_claim_and_the_attempts_of_a_redriven_record() {
+    let mut rig = Rig::new(3);
+    rig.poll(1);
+    rig.ask(GroupOp::DeadLetter { offset: 0 });
+    rig.ask(GroupOp::Redrive { offset: 0 });
+    assert_eq!(rig.poll(1), [(0, 1, 0)]);
+    seek(&mut rig, 3);
+    assert_eq!(rig.poll(1), [(0, 1, 0)]);
+}
+
+#[test]
+fn an_obsolete_entry_is_deleted_although_the_first_attempt_fails() {
+    for op in [GroupOp::Delete, GroupOp::Ack { offset: 1 }] {
+        let mut rig = Rig::new(2);
+        rig.poll(2);
+        rig.ask(GroupOp::DeadLetter { offset: 0 });
+        rig.ask(GroupOp::Redrive { offset: 0 });
+        rig.base = 1;
+        rig.group.on_bounds(rig.now, rig.base, rig.tail);
+        while rig.group.poll_action().is_some() {}
+        rig.group
+            .on_entry_written(rig.now, 0, Err(CacheFailure::DiskFull));
+        rig.ask(op);
+        assert!(rig.letters.is_empty());
+    }
+}

@@ -11,7 +11,7 @@
 
 use super::GroupRefusal;
 use super::admin::AfterWrite;
-use super::machine::{DeliveryState, Group};
+use super::machine::Group;
 use super::notices::Notice;
 use super::settle::EntryWrite;
 use crate::machines::MonoTime;
@@ -41,7 +41,6 @@ impl Group {
         if self.position < below {
             self.notify(now, Notice::DiscardsReplayed(below));
         }
-        self.reset_redriven();
         // A write in flight may still make a dead letter.
         if self.dead.range(self.position..).next().is_none() && self.entry_writes.is_empty() {
             return self.cursor.waiting.push(waiter);
@@ -50,22 +49,6 @@ impl Group {
             waiter: Some(waiter),
             retry_at: None,
         });
-    }
-
-    /// Ends the claims and delays of the redriven records from the position on, and resets their attempts.
-    fn reset_redriven(&mut self) {
-        let later = self.redriven.range_mut(self.position..);
-        let mut owed = Vec::new();
-        for (offset, delivery) in later {
-            delivery.attempts = 0;
-            if !matches!(delivery.state, DeliveryState::Writing) {
-                owed.push(*offset);
-            }
-        }
-        for offset in owed {
-            self.drop_delivery(offset);
-            self.owe_redriven(offset);
-        }
     }
 
     /// Takes the next step of a seek back, once the writes of the one before are durable.

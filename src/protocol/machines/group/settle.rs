@@ -362,6 +362,9 @@ impl Group {
         let Some(write) = self.entry_writes.remove(&offset) else {
             return;
         };
+        if result.is_ok() {
+            self.untidy.remove(&offset);
+        }
         let mut outcome = result.map_err(GroupRefusal::Log);
         match (write, result) {
             (EntryWrite::Bury { .. }, Ok(())) => {
@@ -398,7 +401,8 @@ impl Group {
                 self.note_discarded(now, offset);
             }
             (EntryWrite::Redrive { .. } | EntryWrite::Discard { .. }, Err(_)) => {}
-            (EntryWrite::Tidy, _) => {}
+            (EntryWrite::Tidy, Ok(())) => {}
+            (EntryWrite::Tidy, Err(_)) => _ = self.untidy.insert(offset),
             (EntryWrite::Delete, result) => self.on_deleted_entry(offset, result),
         }
         if let Err(failure) = result {
@@ -503,6 +507,7 @@ impl Group {
                 self.cursor.committed_progress = (!is_update).then_some(progress);
                 self.cursor.committed_claims = claims;
                 self.cursor.committed_lost = lost;
+                self.tidy_again();
             }
             Err(_) if is_optional && !self.cursor.is_dirty => self.cursor.has_failed = false,
             Err(failure) => {
@@ -535,6 +540,15 @@ impl Group {
             self.write_cursor();
         }
         self.run_polls(now);
+    }
+
+    fn tidy_again(&mut self) {
+        // A deletion of the group removes those entries itself.
+        if self.deleting.is_none() {
+            for offset in self.untidy.clone() {
+                self.write_entry(offset, EntryWrite::Tidy);
+            }
+        }
     }
 
     pub(super) fn retry_cursor(&mut self, now: MonoTime) {
