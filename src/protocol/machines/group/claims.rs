@@ -233,13 +233,15 @@ impl Group {
         let elapsed_ms = wall_ms.saturating_sub(claims.saved_ms);
         for Run { offsets, held } in &claims.runs {
             let offsets = offsets.start..offsets.end.min(end);
-            let Some(last) = offsets.clone().next_back() else {
+            if offsets.is_empty() {
                 continue;
-            };
+            }
             // A redriven record alone does not show that the records before it were handed out.
             let is_redriven = |offset| self.redriven.contains_key(&offset);
             if !offsets.clone().all(is_redriven) {
-                self.open_through(last);
+                self.open_below(offsets.start, DeliveryState::Ready);
+                // These get their state below, and need not pass through the queue of ready ones.
+                self.open_below(offsets.end, DeliveryState::Taken);
             }
             let left = Duration::from_millis(held.left_ms.saturating_sub(elapsed_ms));
             let state = self.restored_state(now, *held, left.min(self.limits.longest_claim));
@@ -300,13 +302,13 @@ impl Group {
         }
     }
 
-    /// Makes the unfinished records up to `last` unsettled: the earlier leader has handed them all out. It stops at the
+    /// Makes the unfinished records below `end` unsettled: the earlier leader has handed them all out. It stops at the
     /// core's limit.
-    pub(super) fn open_through(&mut self, last: u64) {
-        while self.next <= last {
+    pub(super) fn open_below(&mut self, end: u64, state: DeliveryState) {
+        while self.next < end {
             let offset = self.next;
-            if let Some(end) = self.ahead.end_of(offset) {
-                self.next = end.min(last + 1);
+            if let Some(finished_end) = self.ahead.end_of(offset) {
+                self.next = finished_end.min(end);
                 continue;
             }
             if !self.dead.contains(&offset) && !self.redriven.contains_key(&offset) {
@@ -316,10 +318,12 @@ impl Group {
                 let delivery = Delivery {
                     attempts: 0,
                     was_claimed: false,
-                    state: DeliveryState::Ready,
+                    state: state.clone(),
                 };
                 self.open.insert(offset, delivery);
-                self.queue_ready(offset);
+                if matches!(state, DeliveryState::Ready) {
+                    self.queue_ready(offset);
+                }
             }
             self.next += 1;
         }

@@ -335,7 +335,7 @@ impl Group {
             if !self.failures.contains_key(&offset) {
                 return Some(offset);
             }
-            self.open_through(offset);
+            self.open_below(offset + 1, DeliveryState::Ready);
             self.tell_first_open_of_skips(0);
             if self.next == offset {
                 return None;
@@ -394,7 +394,7 @@ impl Group {
     }
 
     fn read_on(&mut self, from: u64) {
-        let has_next = self.ready.contains(from + 1) || from >= self.next;
+        let has_next = self.ready.contains(from + 1) || from + 1 >= self.next;
         let is_run = has_next && !self.goes_alone(from);
         let Some(active) = &mut self.active else {
             return;

@@ -179,3 +179,13 @@ fn discards_that_find_no_room_are_reported() {
     assert_eq!(rig.group.poll_notice(), Some(Notice::DiscardsReplayed(1)));
     assert_eq!(replayed(&mut rig, 9), [0, 1, 3, 5]);
 }
+
+#[test]
+fn dead_letters_do_not_shorten_the_batches_of_a_replay() {
+    let mut rig = Rig::new(1000);
+    for offset in rig.offsets().into_iter().step_by(2) {
+        rig.ask(GroupOp::DeadLetter { offset });
+    }
+    rig.ask(seek_to(0));
+    assert_eq!(rig.offsets(), Vec::from_iter(0..1000));
+}
