@@ -12,7 +12,7 @@ use felix_uring_protocol::machines::shares::Tenant;
 use super::{Caches, Context, GroupKey, Groups, Host};
 
 /// The fewest groups that are dropped together, since finding them takes a look at all.
-const DROPPED_AT_ONCE: usize = 64;
+const DROPPED_AT_ONCE: usize = MAX_GROUPS_PER_CORE / 8;
 /// From so many records on, a core's groups count as near their limit.
 const CROWDED_RECORDS: usize = MAX_GROUP_HELD_PER_CORE / 10 * 9;
 
