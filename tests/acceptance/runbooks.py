@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs the code blocks of docs/runbooks.md, taken from the page, while a publisher checks the cluster.
 
-    tests/acceptance/runbooks.py [DIRECTORY OF THE BUILT PROGRAMS] [add] [ca] [close] [full] [letters]
+    tests/acceptance/runbooks.py [DIRECTORY OF THE BUILT PROGRAMS] [add] [ca] [close] [full] [letters] [deploy]
 
 Each runbook gets a cluster on etcd of its own, on hosts like those of manual.py, and all run at once. `ssh` and
 `systemctl` have stand-ins. It needs the published Python client, and etcd on the PATH.
@@ -352,12 +352,44 @@ def bring_back_dead_letters(blocks):
     assert re.search(r"(?m)^billing .* 0 +0$", run_step(find))
 
 
+def recover_from_bad_deploy(blocks):
+    look, skip, correct, replay = blocks
+    set_up_cluster()
+    queue = "--keep-for billing --max-backlog-bytes 1MiB --group-max-attempts 1 --group-visibility-timeout 10m"
+    run_step(f"felix-uring cluster set stream/t1/default/events {queue} --yes --wait")
+    group = (*EVENTS, 0, "billing")
+    with connect() as client:
+
+        def poll():
+            return {bytes(it.payload): it for it in client.group_poll(*group, consumer="pod-17", wait=5)}
+
+        for payload in b"first", b"refused", b"5 EURO", b"hangs", b"last":
+            client.publish(*EVENTS, payload)
+        jobs = poll()
+        for payload in b"refused", b"5 EURO":
+            client.group_nack(*group, jobs[payload])
+        for payload in b"first", b"last":
+            client.group_ack(*group, jobs[payload].offset)
+        while "5 EURO" not in (seen := run_step(look)):
+            time.sleep(0.1)
+        assert "pod-17" in seen, seen
+
+        run_step(skip.replace("23", str(jobs[b"hangs"].offset)))
+        run_step(correct.replace("17", str(jobs[b"5 EURO"].offset)))
+        run_step(replay)
+        replayed = []
+        while batch := poll():
+            replayed += [payload for payload, job in batch.items() if job.offset >= jobs[b"first"].offset]
+        assert replayed == [b"first", b"refused", b"last", b"5 EUR"], replayed
+
+
 RUNBOOKS = {
     "add": ("Adding a broker", add_broker),
     "ca": ("Changing the CA", change_ca),
     "close": ("Closing an open cluster", close_cluster),
     "full": ("Emptying a full cluster", empty_full_cluster),
     "letters": ("Bringing back dead letters", bring_back_dead_letters),
+    "deploy": ("Recovering from a bad deploy", recover_from_bad_deploy),
 }
 
 

@@ -342,7 +342,8 @@ impl Named {
         let has_letters = moves.iter().any(|planned| planned.dead_letters_again > 0);
         columns.extend(has_letters.then_some("dead_letters_again"));
         let rows = Vec::from_iter(moves.iter().map(|planned| json!(planned)));
-        let seek = each(moves, async |Move { shard, to, .. }| {
+        let seek = each(moves, async |planned| {
+            let Move { shard, to, .. } = planned;
             let group = self.group.clone();
             // Retention may have moved the start while the operator read the plan.
             let start = if position == Position::Earliest {
@@ -361,7 +362,8 @@ impl Named {
                     request_id: 0
                 }
             );
-            Ok(client.call::<GroupPosition>(shard, &request).await?)
+            let to = client.call::<GroupPosition>(shard, &request).await?.offset;
+            Ok(json!(Move { to, ..planned }))
         });
         guard
             .run(&self.change(verb), (&columns, &rows), findings, seek)
@@ -444,6 +446,7 @@ impl Named {
                 .await?;
         }
         let (columns, rows) = table_of(&COLUMNS, &shards);
+        let delete = async { delete.await.map(|_| rows.clone()) };
         let (mut json, text) = guard
             .run(&self.change("delete"), (&columns, &rows), findings, delete)
             .await?;

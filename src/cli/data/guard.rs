@@ -94,13 +94,13 @@ async fn measure(client: &Client, shard: u32, group: &str, to: u64) -> Result<Re
 }
 
 impl Guard {
-    /// [`Consent::run`] for a plan with findings. A dry run shows them all, and is not refused.
-    pub(super) async fn run<T>(
+    /// [`Consent::run_for_rows`] for a plan with findings. A dry run shows them all, and is not refused.
+    pub(super) async fn run(
         &self,
         change: &str,
         table: (&[&str], &[serde_json::Value]),
         findings: Findings,
-        work: impl Future<Output = Result<T>>,
+        work: impl Future<Output = Result<Vec<serde_json::Value>>>,
     ) -> Result<Output> {
         if !findings.objections.is_empty() && !self.force && !self.consent.dry_run {
             let heading = format!("refusing to {change}:");
@@ -111,7 +111,7 @@ impl Guard {
         }
         let warnings = [findings.objections, findings.warnings].concat();
         let plan = listing(change, &warnings);
-        let (mut json, text) = self.consent.run(&plan, table, "yes", work).await?;
+        let (mut json, text) = self.consent.run_for_rows(&plan, table, "yes", work).await?;
         json["change"] = change.into();
         json["warnings"] = warnings.into();
         Ok((json, text))

@@ -69,7 +69,21 @@ impl Consent {
         password: &str,
         work: impl Future<Output = Result<T>>,
     ) -> Result<Output> {
-        let text = format!("{change}\n{}", table(columns, rows));
+        let work = async { work.await.map(|_| rows.to_vec()) };
+        self.run_for_rows(change, (columns, rows), password, work)
+            .await
+    }
+
+    /// The same for work that may turn out otherwise than planned, and returns the rows to print.
+    pub(super) async fn run_for_rows(
+        &self,
+        change: &str,
+        (columns, rows): (&[&str], &[Value]),
+        password: &str,
+        work: impl Future<Output = Result<Vec<Value>>>,
+    ) -> Result<Output> {
+        let mut rows = rows.to_vec();
+        let text = format!("{change}\n{}", table(columns, &rows));
         let (outcome, opening) = if self.dry_run {
             ("dry_run", "would")
         } else {
@@ -79,7 +93,7 @@ impl Consent {
             announce(change);
         }
         if !self.dry_run && (self.yes || ask(&format!("this would {text}"), password)?) {
-            work.await.map_err(|error| match error.exit {
+            rows = work.await.map_err(|error| match error.exit {
                 Exit::Refused => error,
                 exit => CommandError::new(
                     exit,
@@ -89,7 +103,7 @@ impl Consent {
         }
         Ok((
             json!({ "outcome": outcome, "change": change, "shards": rows }),
-            format!("{opening} {text}"),
+            format!("{opening} {change}\n{}", table(columns, &rows)),
         ))
     }
 }

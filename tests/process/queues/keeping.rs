@@ -62,6 +62,27 @@ async fn a_removed_group_keeps_its_jobs_at_a_broker_that_never_knew_it_and_refus
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refusal_asks_for_no_workers_if_the_oldest_job_waits_for_its_retry() {
+    let settings = "--keep-for workers --max-backlog-bytes 2000 --group-retry-delays 12h";
+    let Some(brokers) = start_queue(settings) else {
+        return;
+    };
+    let (_client, mut publisher) = client(&brokers, 0).await;
+    publish_records(&mut publisher, 0..1).await;
+    let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
+    member.poll(1, 0).await;
+    member.nack(0, 1).await.unwrap();
+    let refusal = async {
+        while !fill(&mut publisher)
+            .await
+            .1
+            .contains("waits to retry offset 0")
+        {}
+    };
+    tokio::time::timeout(PATIENCE, refusal).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_queue_answers_a_resent_batch_with_its_offset_and_takes_no_new_one() {
     let Some(brokers) = start_queue("--keep-for workers --max-backlog-bytes 1000") else {
         return;

@@ -122,6 +122,7 @@ impl<H: Host> Context<H> {
             .hold_retention(log, state_from.min(self.kept_from(log)));
     }
 
+    /// The backlog of a led stream that has a limit, once its groups have been read.
     pub(crate) fn backlog_bytes(&self, log: LogRef) -> Option<u64> {
         self.keeper(log)?.backlog_bytes(self.stored_from(log))
     }

@@ -103,6 +103,8 @@ pub(crate) enum Reader {
     Backlog {
         log: LogRef,
     },
+    /// For the backlog that an operator's change would cause.
+    PlannedBacklog,
     /// For the time of a group's oldest unfinished record.
     GroupAge {
         log: LogRef,

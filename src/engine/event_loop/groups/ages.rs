@@ -13,7 +13,6 @@ use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::machines::stream::Label;
 use storage_uring::{LogRef, ReadBatch};
 
-use super::sizes::Sizes;
 use super::{Context, Host, Storage};
 use crate::event_loop::context::{ReadResult, Reader};
 
@@ -26,8 +25,6 @@ pub(crate) struct Ages {
     /// The logs that have records to read, each once.
     queue: VecDeque<LogRef>,
     reads: usize,
-    /// Its reads come back the same way.
-    pub(super) sizes: Sizes,
 }
 
 #[derive(Default)]
@@ -126,9 +123,6 @@ impl Ages {
         offset: u64,
         read: ReadResult,
     ) {
-        if self.sizes.awaits(log, offset) {
-            return self.sizes.handle_read(cx, read);
-        }
         self.reads -= 1;
         if let Some(times) = self.by_log.get_mut(&log) {
             let first = read.map_or(FirstEvent::Unreadable, |batch| FirstEvent::of(&batch));

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::machines::group::members::WatchedGroup;
 use felix_uring_protocol::machines::group::queue::QueueGroup;
 use felix_uring_protocol::machines::group::stored::GroupLogs;
 use felix_uring_protocol::machines::keep::{Admission, Cause, Keeper, Unfinished};
@@ -67,11 +68,6 @@ impl Keeping {
         let percent = std::mem::take(&mut self.fullest_percent);
         health.queue_backlog_percent.set(percent);
     }
-
-    /// The backlog of a led stream that has a limit, once its groups have been read.
-    pub(super) fn backlog_bytes(&self, cx: &Context<impl Host>, log: LogRef) -> Option<u64> {
-        cx.backlog_bytes(log)
-    }
 }
 
 impl Groups {
@@ -93,7 +89,7 @@ impl Groups {
         self.read_positions(cx, caches, shard, log);
         cx.measure_backlog(log);
         let limit = cx.queue_settings(shard).max_backlog_bytes;
-        if let Some((limit, bytes)) = limit.zip(self.keeping.backlog_bytes(cx, log)) {
+        if let Some((limit, bytes)) = limit.zip(cx.backlog_bytes(log)) {
             let percent = bytes.saturating_mul(100) / limit.max(1);
             self.keeping.fullest_percent = self.keeping.fullest_percent.max(percent);
         }
@@ -200,6 +196,8 @@ impl Groups {
             Cause::DeadLetter
         } else if self.is_unread(logs, shard, name) {
             Cause::NeverPolled
+        } else if running.is_some_and(|running| running.machine.awaits_retry(offset)) {
+            Cause::AwaitsRetry
         } else {
             Cause::NotAcked
         };

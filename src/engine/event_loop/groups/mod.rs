@@ -81,6 +81,7 @@ pub(crate) struct Groups {
     losses: losses::Losses,
     burials: burials::Burials,
     pub ages: ages::Ages,
+    pub sizes: sizes::Sizes,
 }
 
 struct Running {
@@ -344,7 +345,7 @@ impl Groups {
         self.refuse_waiting(cx, Failure::NotReady, |it| now >= it.since + MAX_WAIT);
         self.are_all_in_use = false;
         self.burials.housekeep(cx);
-        self.ages.sizes.forget_old(cx);
+        self.sizes.forget_old(cx);
     }
 
     /// Counts losses, moves the holds on retention, and stores new groups, in the streams of a slice that are led here.

@@ -62,7 +62,7 @@ impl Groups {
                 .filter(|name| self.is_unread(&logs, shard, name));
             let unread = unread.take(room).map(|name| logs.group(name));
             let settings = cx.queue_settings(shard);
-            let backlog = self.keeping.backlog_bytes(cx, log);
+            let backlog = cx.backlog_bytes(log);
             let if_kept = |group: &StoredGroup, bytes: Option<u64>| {
                 bytes.filter(|_| settings.keep_for.contains(group.name()))
             };

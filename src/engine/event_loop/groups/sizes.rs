@@ -11,16 +11,14 @@ use std::time::Duration;
 
 use felix_uring_protocol::catalog::NameMap;
 use felix_uring_protocol::machines::MonoTime;
+use felix_uring_protocol::machines::keep::{READ_BYTES, RECORD_OVERHEAD_BYTES};
 use felix_uring_protocol::wire::client::group_status::RewindView;
 use storage_uring::{LogRef, ReadBatch};
 
 use super::{Context, Host, Storage};
 use crate::event_loop::context::{ReadResult, Reader};
 
-const READ_BYTES: usize = 1 << 20;
 const MAX_BYTES: u64 = 8 << 20;
-/// What a record counts for in a backlog beyond its payload.
-const RECORD_OVERHEAD_BYTES: u64 = 16;
 /// A measurement is forgotten when nobody has asked for it for this long.
 const KEPT_FOR: Duration = Duration::from_secs(2);
 
@@ -34,7 +32,7 @@ pub(super) enum Asker {
 }
 
 #[derive(Default)]
-pub(super) struct Sizes {
+pub(crate) struct Sizes {
     by_log: NameMap<LogRef, Measurement>,
     queue: VecDeque<LogRef>,
     /// The log and first offset of the read in flight.
@@ -159,11 +157,7 @@ impl Sizes {
         verdict
     }
 
-    pub(super) fn awaits(&self, log: LogRef, offset: u64) -> bool {
-        self.reading == Some((log, offset))
-    }
-
-    pub(super) fn handle_read(&mut self, cx: &mut Context<impl Host>, read: ReadResult) {
+    pub(crate) fn handle_read(&mut self, cx: &mut Context<impl Host>, read: ReadResult) {
         // The measurement may have been forgotten, and another one begun.
         if let Some((log, offset)) = self.reading.take()
             && let Some(measurement) = self.by_log.get_mut(&log)
@@ -195,8 +189,7 @@ impl Sizes {
             };
             let offset = open.count.next;
             self.reading = Some((log, offset));
-            let reader = Reader::GroupAge { log, offset };
-            cx.read_disk(&shard, log, offset, READ_BYTES, reader);
+            cx.read_disk(&shard, log, offset, READ_BYTES, Reader::PlannedBacklog);
         }
     }
 

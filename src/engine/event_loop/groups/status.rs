@@ -48,10 +48,9 @@ impl Groups {
             waiting_polls: activity.waiting_polls as u64,
             last_poll_ms_ago: activity.last_poll.map(|at| millis(at, now)),
             last_connected_poll_ms_ago: activity.last_connected_poll.map(|at| millis(at, now)),
-            backlog_bytes: self.keeping.backlog_bytes(cx, log),
+            backlog_bytes: cx.backlog_bytes(log),
             max_backlog_bytes: limit,
-            rewind: rewind
-                .map(|(to, limit)| self.ages.sizes.ask(cx, Asker::Rewind(to), log, to, limit)),
+            rewind: rewind.map(|(to, limit)| self.sizes.ask(cx, Asker::Rewind(to), log, to, limit)),
             request_id: 0,
         }
     }
@@ -110,7 +109,6 @@ impl Groups {
         };
         let limit = question.max_backlog_bytes;
         match self
-            .ages
             .sizes
             .ask(cx, Asker::Inquiry(serial), log, first, limit)
         {

@@ -189,7 +189,7 @@ impl Groups {
                 continue;
             };
             let limit = cx.queue_settings(shard).max_backlog_bytes;
-            let backlog = limit.zip(self.keeping.backlog_bytes(cx, log));
+            let backlog = limit.zip(cx.backlog_bytes(log));
             let percent = backlog.map(|(limit, bytes)| bytes.saturating_mul(100) / limit.max(1));
             stream.backlog_percent = stream.backlog_percent.max(percent);
             let unread = Some(logs.readable.clone())

@@ -131,6 +131,8 @@ pub trait WatchedGroup {
     /// Visits the claims, but not the delays.
     fn activity(&self) -> Activity;
 
+    fn awaits_retry(&self, offset: u64) -> bool;
+
     /// The history of a record whose dead-letter entry is being written.
     fn burial(&self, offset: u64) -> Option<&Burial>;
 }
@@ -150,6 +152,10 @@ impl WatchedGroup for Group {
         {
             holder.caller.get_or_insert(caller);
         }
+    }
+
+    fn awaits_retry(&self, offset: u64) -> bool {
+        self.is_delayed(offset)
     }
 
     fn activity(&self) -> Activity {
