@@ -147,8 +147,9 @@ async fn what_fails_too_often_is_a_dead_letter_until_somebody_decides() {
     assert_eq!(member.poll(9, 0).await, []);
 
     assert_eq!(member.seek(StartAt::Latest, true).await, Ok((4, false)));
-    assert_eq!(member.seek(StartAt::Offset(3), false).await, Ok((3, true)));
-    assert_eq!(member.poll(9, 0).await, [(3, 1)]);
+    // The replay leaves out the discarded offset 3.
+    assert_eq!(member.seek(StartAt::Offset(2), false).await, Ok((2, true)));
+    assert_eq!(member.poll(9, 0).await, [(2, 1)]);
     assert_eq!(
         member.seek(StartAt::Offset(5), false).await.map(|_| ()),
         refused("invalid_request", RetryClass::Fatal)
