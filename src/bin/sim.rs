@@ -100,6 +100,7 @@ impl Args {
     fn family(&self) -> String {
         match &self.scenario {
             Some(name) => format!(" --scenario {name}"),
+            None if self.unsafe_promotion => " --unsafe-promotion".into(),
             None if self.catalog == "etcd" => " --catalog etcd".into(),
             None => String::new(),
         }

@@ -28,6 +28,8 @@ pub(super) struct Ageing {
     age_us: u64,
     /// Retention also runs while no faults are injected.
     never_rests: bool,
+    /// If this is set, retention is late on all other brokers, beyond the end of the run.
+    only_trimmer: Option<usize>,
     odd_broker: Option<usize>,
     bad_clock: Option<usize>,
     processes: BTreeMap<usize, Process>,
@@ -56,6 +58,7 @@ impl Ageing {
             choices: Choices::new(seed, 40),
             age_us: 0,
             never_rests: false,
+            only_trimmer: None,
             odd_broker: None,
             bad_clock: None,
             processes: BTreeMap::new(),
@@ -86,6 +89,10 @@ impl Env {
     /// Gives a scenario's streams an age limit, unless it is 0. Call it before a broker starts.
     pub(super) fn keep_for(&mut self, age_us: u64) {
         (self.ageing.age_us, self.ageing.never_rests) = (age_us, age_us > 0);
+    }
+
+    pub(super) fn trim_only_on(&mut self, node: usize) {
+        self.ageing.only_trimmer = Some(node);
     }
 
     /// Makes retention delete a run's records, unless [`Self::draw_ageing`] has ruled out age limits.
@@ -159,6 +166,7 @@ impl Env {
         }
         let swept_us = self.ageing.swept_us.entry((at.node, at.core)).or_default();
         if !(self.may_inject || self.ageing.never_rests)
+            || self.ageing.only_trimmer.is_some_and(|node| node != at.node)
             || self.now_us < *swept_us + SWEEP_PERIOD_US
         {
             return false;

@@ -14,7 +14,7 @@ use super::random::Choices;
 use super::world::World;
 
 /// Groups of each stream shard.
-const GROUPS: [&str; 2] = ["g0", "g1"];
+pub(super) const GROUPS: [&str; 2] = ["g0", "g1"];
 
 /// One group of one stream shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,9 +47,26 @@ pub struct Consumers {
     members: BTreeMap<GroupAt, Members>,
     asked: BTreeMap<u64, GroupOp>,
     last_ticket: u64,
+    /// The replies by ticket, if a script plays the members. A refusal has none.
+    replies: Option<Vec<(u64, Option<GroupReply>)>>,
 }
 
 impl Consumers {
+    pub(super) fn collect_replies(&mut self) {
+        self.replies = Some(Vec::new());
+    }
+
+    pub(super) fn is_scripted(&self) -> bool {
+        self.replies.is_some()
+    }
+
+    pub(super) fn take_replies(&mut self) -> Vec<(u64, Option<GroupReply>)> {
+        self.replies
+            .as_mut()
+            .map(std::mem::take)
+            .unwrap_or_default()
+    }
+
     fn next_op(&mut self, at: GroupAt, choices: &mut Choices) -> GroupOp {
         let members = self.members.entry(at).or_default();
         let one = |of: &BTreeSet<u64>, choices: &mut Choices| {
@@ -131,7 +148,8 @@ impl Env {
             .collect()
     }
 
-    pub(super) fn ask_group(&mut self, owner: CoreAt, at: GroupAt, op: GroupOp) {
+    /// Returns the request's ticket.
+    pub(super) fn ask_group(&mut self, owner: CoreAt, at: GroupAt, op: GroupOp) -> u64 {
         self.consumers.last_ticket += 1;
         let ticket = self.consumers.last_ticket;
         self.judge.on_group_ask(owner, at, ticket, &op);
@@ -140,6 +158,7 @@ impl Env {
             .on_queue_request(owner.node, at, ticket, &op, now_us);
         self.consumers.asked.insert(ticket, op.clone());
         self.to_core(1, owner, CoreInput::Group { at, ticket, op });
+        ticket
     }
 
     /// Handles the answer to a member's request.
@@ -159,6 +178,9 @@ impl Env {
             .on_queue_answer(ticket, &op, result.is_ok(), now_us);
         if let (GroupOp::Ack { offset }, Ok(_)) = (&op, &result) {
             self.judge.on_ack_confirmed(owner.node, at, *offset);
+        }
+        if let Some(replies) = &mut self.consumers.replies {
+            return replies.push((ticket, result.ok()));
         }
         if let (Ok(reply), true) = (&result, self.may_inject) {
             self.work_on_queue(owner, at, &op, reply);

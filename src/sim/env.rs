@@ -203,6 +203,7 @@ pub struct Env {
     pub(super) ageing: super::ageing::Ageing,
     /// `None` in a run without work queues.
     pub(super) work_queues: Option<super::work_queues::WorkQueues>,
+    pub(super) guards: super::guards::Guards,
     pub(super) habits: super::habits::Habits,
     pub(super) tenancy: super::tenancy::Tenancy,
     pub(super) wiretap: super::scenarios::Wiretap,

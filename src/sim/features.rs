@@ -32,6 +32,8 @@ pub(crate) enum Feature {
     SecondPublisher,
     SmallSlices,
     WorkQueues,
+    OperatedQueue,
+    ShortLog,
 }
 
 impl Feature {
@@ -52,7 +54,8 @@ impl Feature {
             Self::IdleShards | Self::HastyOperator | Self::OutageDrill | Self::ExtremeSettings => {
                 150
             }
-            Self::PlannedAct | Self::BurstAfterFaults => 60,
+            Self::OperatedQueue => 100,
+            Self::PlannedAct | Self::BurstAfterFaults | Self::ShortLog => 60,
         }
     }
 

@@ -6,7 +6,7 @@
 //!
 //! * `world`, `env`, `queue`, `random`, `trace`: virtual time, randomness and the event trace.
 //! * `features`: what a seed switches on.
-//! * `network`, `links`, `disk`, `log`, `catalog`: a broker's simulated surroundings.
+//! * `network`, `links`, `disk`, `log`, `catalog`, `guards`: a broker's simulated surroundings.
 //! * `core`: hosts the event loop of one core.
 //! * `workload`, `consumers`, `subscribers`: the clients.
 //! * `tenancy`, `cost`: runs with several tenants, in which work takes time.
@@ -36,6 +36,7 @@ mod etcd;
 pub mod faults;
 mod features;
 pub mod figure_eight;
+mod guards;
 mod habits;
 mod hangs;
 mod incidents;
@@ -81,6 +82,9 @@ use world::World;
 const PLANNED_ACT: &str = "a_drawn_act_meets_a_drawn_network";
 const BURST_ON_ETCD: &str = "a_burst_follows_drawn_faults";
 const BURST_WITH_A_FILE: &str = "a_burst_follows_drawn_faults_with_a_file";
+const QUEUE_ON_ETCD: &str = "a_queue_is_operated_on_etcd";
+const QUEUE_WITH_A_FILE: &str = "a_queue_is_operated_with_a_file";
+const SHORT_LOG: &str = "the_newest_generation_is_on_a_short_log";
 
 /// The result of one seed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -155,6 +159,7 @@ pub fn run_seed(seed: u64, is_shown: bool) -> SeedReport {
             administration::run,
             |seed| successions::run(seed, false),
             |seed| run_script(seed, Feature::BurstAfterFaults, BURST_WITH_A_FILE),
+            |seed| run_script(seed, Feature::OperatedQueue, QUEUE_WITH_A_FILE),
         ],
     )
 }
@@ -173,11 +178,18 @@ fn run_beside(mut report: SeedReport, runs: &[Separate]) -> SeedReport {
 }
 
 /// Runs one seed with an operator who promotes the replica with the newest generation and ignores log lengths, which is
-/// unsafe.
+/// unsafe. That loses records only if an older peer is catching up, which random faults hardly ever bring about, so some
+/// seeds follow a script.
 pub fn run_seed_with_unsafe_promotion(seed: u64, is_shown: bool) -> SeedReport {
-    let mut world = World::new(seed, is_shown);
+    let (mut world, run): (_, fn(&mut World)) = if Feature::ShortLog.is_on(seed) {
+        let scenario = scenarios::all().find(|scenario| scenario.name == SHORT_LOG);
+        let scenario = scenario.expect("it is listed");
+        ((scenario.world)(seed, is_shown), scenario.script)
+    } else {
+        (World::new(seed, is_shown), World::run)
+    };
     world.unsafe_promotion = true;
-    run_world(world, seed, World::run)
+    run_world(world, seed, run)
 }
 
 /// Runs one seed with the catalog on a simulated etcd.
@@ -189,6 +201,7 @@ pub fn run_etcd_seed(seed: u64, is_shown: bool) -> SeedReport {
             |seed| successions::run(seed, true),
             |seed| run_script(seed, Feature::PlannedAct, PLANNED_ACT),
             |seed| run_script(seed, Feature::BurstAfterFaults, BURST_ON_ETCD),
+            |seed| run_script(seed, Feature::OperatedQueue, QUEUE_ON_ETCD),
         ],
     )
 }

@@ -22,7 +22,7 @@ pub(super) struct WorkQueues {
     change_per_mille: u64,
 }
 
-fn draw(choices: &mut Choices) -> QueueSettings {
+pub(super) fn draw(choices: &mut Choices) -> QueueSettings {
     let kept: &[usize] = choices.pick::<&[usize]>(&[&[], &[0], &[0], &[1], &[0, 1]]);
     let backlog = *choices.pick(&[None, None, Some(600), Some(3000)]);
     let delays_ms: &[u64] = choices.pick::<&[u64]>(&[&[], &[150], &[0, 300], &[100, 400, 900]]);
@@ -56,6 +56,21 @@ impl Env {
         self.work_queues = Some(WorkQueues {
             change_per_mille: *choices.pick(&[0, 0, 15, 40]),
             choices,
+        });
+    }
+
+    /// Makes a scenario's stream a work queue. Call it before a broker starts, and before etcd gets the catalog.
+    pub(super) fn declare_queue(
+        &mut self,
+        shard: usize,
+        settings: QueueSettings,
+        choices: Choices,
+    ) {
+        self.judge.on_queue_declared(shard, &settings);
+        self.catalog.set_queue(0, shard, settings);
+        self.work_queues = Some(WorkQueues {
+            choices,
+            change_per_mille: 0,
         });
     }
 
@@ -142,7 +157,7 @@ impl World {
         !limited.is_empty()
     }
 
-    fn change_queue(&mut self, shard: usize, settings: QueueSettings) {
+    pub(super) fn change_queue(&mut self, shard: usize, settings: QueueSettings) {
         self.env.note(|| format!("shard {shard} gets {settings:?}"));
         self.env.judge.on_queue_declared(shard, &settings);
         if self.env.etcd.is_on {

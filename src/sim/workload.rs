@@ -144,6 +144,10 @@ pub(crate) fn unmarked_record(id: u64, bytes: usize) -> Bytes {
     record.into()
 }
 
+pub(crate) fn is_unmarked(record: &[u8]) -> bool {
+    record.starts_with(&NO_REQUEST)
+}
+
 /// A record that consists of a [`RecordMark`] and `fill` further bytes.
 pub(super) fn record(request: u64, place: u64, shard: usize, fill: u64) -> Bytes {
     let mut out = request.to_be_bytes().to_vec();

@@ -4,6 +4,7 @@
 //! gets one answer.
 
 mod history;
+mod repairs;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +24,8 @@ use crate::consumers::{GroupAt, group_name};
 use crate::core::GroupLife;
 use crate::disk::{Journal, LogImage, LogKey, SimLog};
 use crate::env::CoreAt;
+pub(crate) use history::first_unfinished_on_disk;
+use repairs::Repairs;
 
 /// The checker's state for one group.
 #[derive(Debug, Default)]
@@ -37,6 +40,7 @@ struct GroupWatch {
     /// stores old records under its current leader's generation.
     buried: BTreeSet<(u64, Generation, Bytes)>,
     redriven: BTreeMap<u64, u32>,
+    repairs: Repairs,
     /// The number of deliveries, keyed by (core, how many times that core had loaded the group, offset).
     told: BTreeMap<(CoreAt, u64, u64), u32>,
     /// The highest log start offset of the stream at any leader of the group. Records below it were
@@ -65,6 +69,7 @@ impl GroupWatch {
         let entries = letters.range((offset, Generation(0))..=(offset, Generation(u64::MAX)));
         let mut about = entries.map(|(at, generation)| (*at, *generation, record.clone()));
         self.finished.contains(&(offset, record.clone()))
+            || self.is_given_up(offset)
             || about.any(|entry| self.buried.contains(&entry))
     }
 }
@@ -85,7 +90,17 @@ impl Judge {
                 group.finished.extend(given.cloned());
             }
             GroupOp::Redrive { offset } => *group.redriven.entry(*offset).or_default() += 1,
+            GroupOp::Seek { to, .. } => group.repairs.on_seek(*to),
+            GroupOp::Delete => group.repairs.on_delete(),
             _ => {}
+        }
+    }
+
+    /// A leader appends a record for itself, such as the state of a producer. Groups pass it without a delivery.
+    pub(crate) fn on_own_record(&mut self, shard: usize, offset: u64, record: &Bytes) {
+        for group in 0..2 {
+            let group = self.groups.groups.entry(GroupAt { shard, group });
+            group.or_default().finished.insert((offset, record.clone()));
         }
     }
 
@@ -128,7 +143,9 @@ impl Judge {
         let lost = passed.find(|offset| {
             let record = stream.record(*offset).cloned();
             record.is_some_and(|record| {
-                !group.finished.contains(&(*offset, record)) && !listed.contains(offset)
+                !group.finished.contains(&(*offset, record))
+                    && !listed.contains(offset)
+                    && !group.is_given_up(*offset)
             })
         });
         if let Some(offset) = lost {
@@ -202,9 +219,11 @@ impl Judge {
         let told = group.told.entry((owner, of.life, offset)).or_default();
         *told += 1;
         let told = *told;
+        let may_be_replay = group.repairs.may_be_replayed(offset);
         let redriven = group.redriven.get(&offset).copied().unwrap_or(0);
         let (attempts, counts_every_delivery) = self.queues.attempts(at.shard);
-        let is_told_too_often = counts_every_delivery && told > attempts * (1 + redriven);
+        let is_told_too_often =
+            counts_every_delivery && !may_be_replay && told > attempts * (1 + redriven);
         if is_told_too_often || record.attempts > attempts {
             let seen = format!(
                 "{owner:?} {at:?} hands out {offset} {told} times, attempts {}",
@@ -213,7 +232,8 @@ impl Judge {
             self.fail(45, seen);
         }
         let finished = progress_on_disk(at, journal).finished;
-        if redriven == 0 && (position > Some(offset) || finished.contains(offset)) {
+        if redriven == 0 && !may_be_replay && (position > Some(offset) || finished.contains(offset))
+        {
             let seen =
                 format!("{owner:?} {at:?} hands out {offset} after {position:?}, {finished:?}");
             self.fail(45, seen);
@@ -242,6 +262,11 @@ impl Judge {
             .own
             .contains(&(key, offset, Bytes::copy_from_slice(record)));
         let before = position_in(image, offset, group);
+        let at = GroupAt {
+            shard: key.shard,
+            group,
+        };
+        let may_be_sought = self.groups.may_be_replayed(at, position);
         if !is_own {
             self.count("group_positions", 1);
             // With etcd, the leader writes a position again if it was not committed in time.
@@ -251,15 +276,13 @@ impl Judge {
             let is_back = before.is_some_and(|before| {
                 before.offset > position || (before == written && !may_repeat)
             });
-            if is_back && before.is_some_and(|before| before.generation >= written.generation) {
+            let has_same_leader =
+                before.is_some_and(|before| before.generation >= written.generation);
+            if is_back && has_same_leader && !may_be_sought {
                 let seen = format!("n{node} {key:?} g{group}: {before:?}, then {position}");
                 self.fail(45, seen);
             }
         }
-        let at = GroupAt {
-            shard: key.shard,
-            group,
-        };
         let ends = ends_of(log_of(journal, key.shard, SimLog::Stream));
         let from = before.map_or(0, |before| before.about(&ends));
         if !is_own && position > from {
@@ -284,7 +307,7 @@ impl Judge {
             && last_passed
                 .next()
                 .is_none_or(|(offset, _)| *offset >= position);
-        if has_skipped && progress.skipped == 0 {
+        if has_skipped && !may_be_sought && progress.skipped == 0 {
             self.fail(
                 45,
                 format!("n{node} {at:?} skips to {position} and stores no count"),

@@ -166,6 +166,7 @@ impl Judge {
     pub fn on_node_gone(&mut self, node: usize) {
         self.forget_process(node);
         self.forget_group_asks(node);
+        self.queues.on_node_gone(node);
         for watched in self.requests.values_mut() {
             if watched.at.node == node && watched.ended.is_none() {
                 watched.ended = Some(Ended::Gone);

@@ -114,8 +114,10 @@ impl Judge {
     pub(crate) fn holds_promised(&mut self, node: usize, shard: usize, journal: &Journal) {
         self.holds_additions(node, shard, journal);
         let mut positions = self.promises.positions.iter();
-        let position = positions
-            .find(|(at, least)| at.shard == shard && position_on_disk(**at, journal) < **least);
+        let position = positions.find(|(at, least)| {
+            let held = position_on_disk(**at, journal);
+            at.shard == shard && held < **least && !self.groups.may_be_replayed(**at, held)
+        });
         if let Some(position) = position {
             self.fail(49, format!("n{node} lacks position {position:?}"));
         }

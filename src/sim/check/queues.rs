@@ -34,6 +34,9 @@ pub(super) struct QueuesWatch {
     machines: BTreeMap<(usize, GroupAt), Machine>,
     /// The unanswered requests that name an offset, by ticket.
     requests: BTreeMap<u64, Request>,
+    /// The groups with an unanswered seek or deletion, by its broker and ticket, and those with an unanswered skip.
+    rewinding: BTreeMap<(usize, u64), GroupAt>,
+    skipping: BTreeSet<GroupAt>,
     /// After healing: the tail at each group's last description, and the groups that have since reached such a tail.
     tails: BTreeMap<GroupAt, u64>,
     caught_up: BTreeSet<GroupAt>,
@@ -115,6 +118,19 @@ impl QueuesWatch {
     fn settings(&self, core: CoreAt, shard: usize, now_us: u64) -> Option<&QueueSettings> {
         let (settings, since_us) = self.in_force.get(&(core, shard))?;
         (now_us >= since_us + APPLIED_AFTER_US).then_some(settings)
+    }
+
+    /// An operator's request may end any claim of the group.
+    fn forget_claims(&mut self, of: GroupAt) {
+        self.machines.retain(|(_, at), _| *at != of);
+    }
+
+    fn is_being_repaired(&self, at: GroupAt) -> bool {
+        self.skipping.contains(&at) || self.rewinding.values().any(|group| *group == at)
+    }
+
+    pub(super) fn on_node_gone(&mut self, gone: usize) {
+        self.rewinding.retain(|(node, _), _| *node != gone);
     }
 
     /// New retry delays may shorten those that are running.
@@ -245,6 +261,10 @@ impl Judge {
         op: &GroupOp,
         now_us: u64,
     ) {
+        if matches!(op, GroupOp::Seek { .. } | GroupOp::Delete) {
+            self.queues.rewinding.insert((node, ticket), at);
+            self.queues.forget_claims(at);
+        }
         let (GroupOp::Ack { offset }
         | GroupOp::Nack { offset, .. }
         | GroupOp::Extend { offset, .. }
@@ -268,6 +288,7 @@ impl Judge {
 
     /// A request that [`Self::on_queue_request`] has seen is answered.
     pub(crate) fn on_queue_answer(&mut self, ticket: u64, op: &GroupOp, is_ok: bool, now_us: u64) {
+        self.queues.rewinding.retain(|(_, own), _| *own != ticket);
         let request = self.queues.requests.remove(&ticket);
         let Some(request) = request.filter(|_| is_ok) else {
             return;
@@ -302,6 +323,16 @@ impl Judge {
             }
             _ => {}
         }
+    }
+
+    pub(crate) fn on_skip_sent(&mut self, at: GroupAt, offset: u64) {
+        self.groups.note_skip(at, offset);
+        self.queues.skipping.insert(at);
+        self.queues.forget_claims(at);
+    }
+
+    pub(crate) fn on_skip_ended(&mut self, at: GroupAt) {
+        self.queues.skipping.remove(&at);
     }
 
     /// Notes what a nack has done, if it has certainly met a live claim.
@@ -349,7 +380,8 @@ impl Judge {
         journal: &Journal,
     ) {
         let at = of.at;
-        if records.is_empty() || !self.queues.streams.contains_key(&at.shard) {
+        let is_queue = self.queues.streams.contains_key(&at.shard);
+        if records.is_empty() || !is_queue || self.queues.is_being_repaired(at) {
             return;
         }
         let settings = self.queues.settings(core, at.shard, now_us).cloned();

@@ -280,7 +280,8 @@ impl Core {
         let (kind, mut message) = match op {
             GroupOp::Poll(it) => (
                 "poll",
-                json!({"max_records": it.max_records, "wait_ms": it.wait.as_millis()}),
+                json!({"max_records": it.max_records, "wait_ms": it.wait.as_millis(),
+                    "visibility_ms": it.visibility.unwrap_or_default().as_millis()}),
             ),
             GroupOp::Ack { offset } => ("ack", json!({"offset": offset})),
             GroupOp::Nack {

@@ -165,6 +165,7 @@ impl Core {
         let version = self.next_view.take();
         if let Some(version) = version {
             let catalog = env.catalog.parsed(version);
+            let catalog = env.admit_catalog(self.at.node, catalog);
             self.read_catalog(env, version, catalog);
         }
         let is_busy = self.running.as_mut().is_some_and(|it| it.event_loop.turn());
@@ -269,6 +270,7 @@ impl Core {
                 settings.defers_group_acks.into(),
             );
         }
+        settings.retention_grace = env.guards.grace.unwrap_or(settings.retention_grace);
         if env.tenancy.has_wide_limits {
             settings::widen(&mut settings);
         }

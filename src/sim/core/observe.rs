@@ -28,6 +28,7 @@ use crate::check::{CacheEffect, Origin};
 use crate::consumers::GroupAt;
 use crate::disk::{Change, Done, LogKey, SimLog};
 use crate::env::Env;
+use crate::workload::is_unmarked;
 
 /// What this module remembers of an event loop's earlier decisions, to interpret its later ones.
 #[derive(Default)]
@@ -521,6 +522,14 @@ impl Core {
                     let end = seen.applied.get(&letters).copied();
                     led.letters_before
                         .insert(first, end.unwrap_or(journal.durable_tail(letters)));
+                }
+                if key.log == SimLog::Stream && env.consumers.is_scripted() {
+                    // The script's publishers send only unmarked records.
+                    for (offset, record) in (first..).zip(records) {
+                        if !is_unmarked(record) {
+                            env.judge.on_own_record(key.shard, offset, record);
+                        }
+                    }
                 }
                 let mut origin = Origin::Request;
                 if let Some(at) = seen.copies.iter().position(|it| *it == records[0]) {

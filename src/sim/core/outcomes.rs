@@ -23,8 +23,8 @@ pub(super) fn cache_outcome(answer: Answer) -> Ended {
     })
 }
 
-/// Converts the answer to a consumer group request. Records, dead-letter lists and group descriptions keep their
-/// content; any other success becomes `GroupReply::Settled`, which has none.
+/// Converts the answer to a consumer group request. Records, dead-letter lists, positions and descriptions keep
+/// their content; any other success becomes `GroupReply::Settled`, which has none.
 pub(super) fn group_outcome(answer: Answer) -> Result<GroupReply, GroupRefusal> {
     Ok(match answer {
         Answer::GroupRecords(it) => {
@@ -46,6 +46,10 @@ pub(super) fn group_outcome(answer: Answer) -> Result<GroupReply, GroupRefusal> 
             owed: it.owed,
             dead_letters: it.dead_letters,
         }),
+        Answer::GroupPosition(position) => GroupReply::Position {
+            offset: position.offset,
+            moved: position.moved,
+        },
         Answer::ErrorAnswer(_) => return Err(GroupRefusal::Busy),
         Answer::NotLeader(_) => return Err(GroupRefusal::Log(CacheFailure::Moved)),
         _ => GroupReply::Settled,

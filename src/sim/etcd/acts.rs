@@ -16,7 +16,8 @@ use crate::world::World;
 /// Time after faults stop within which every shard must open: two registration leases of the default length.
 const REOPEN_BOUND_US: u64 = 20_000_000;
 /// The speeds of brokers' clocks, in thousandths of true time. They differ by as much as leader leases tolerate.
-const CLOCK_RATES: [u64; 3] = [1000, 1000, 1240];
+const CLOCK_RATES: [u64; 3] = [1000, 1000, FASTEST_CLOCK_RATE];
+pub(crate) const FASTEST_CLOCK_RATE: u64 = 1240;
 
 impl Env {
     pub(crate) fn draw_clock_rates(&mut self) {
@@ -116,6 +117,9 @@ impl Env {
             self.etcd.brokers[node].cut_until_us = 0;
             self.set_intent(node, Intent::Active);
         }
+    }
+
+    pub(crate) fn await_reopening(&mut self) {
         self.etcd_in(REOPEN_BOUND_US, Due::Deadline);
     }
 }
@@ -215,6 +219,7 @@ impl World {
         let env = &mut self.env;
         env.etcd.brokers[node].storage = Id(env.etcd.choices.number());
         env.etcd.brokers[node].remembered = None;
+        env.guards.on_wiped(node);
         for core in &mut self.nodes[node] {
             core.journal = Journal::default();
         }

@@ -264,7 +264,7 @@ impl World {
         }
     }
 
-    fn publish_catalog(&mut self, node: usize, catalog: Arc<Catalog>) {
+    pub(crate) fn publish_catalog(&mut self, node: usize, catalog: Arc<Catalog>) {
         let view = catalog.view().expect("a member's catalog");
         self.env.check_followed(node, view);
         let version = self
@@ -274,6 +274,7 @@ impl World {
             .range(..=view.revision)
             .next_back()
             .map(|it| *it.1);
+        let in_force = self.env.admit_catalog(node, Arc::clone(&catalog));
         for core in 0..self.env.cores(node) {
             if let Some(version) = version.filter(|_| self.is_up(node)) {
                 self.write_during_change(node, core, version);
@@ -281,7 +282,7 @@ impl World {
             self.tell_core(
                 node,
                 core,
-                MemberMsg(version, Control::Catalog(Arc::clone(&catalog))),
+                MemberMsg(version, Control::Catalog(Arc::clone(&in_force))),
             );
         }
         self.env.etcd.brokers[node].remembered = Some(catalog);

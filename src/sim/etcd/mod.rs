@@ -27,6 +27,7 @@ use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Id, Spe
 use felix_uring_protocol::catalog::etcd::view::View;
 use transport::Transport;
 
+pub(super) use acts::FASTEST_CLOCK_RATE;
 pub(super) use store::Store;
 pub(super) use transport::Fate;
 

@@ -46,6 +46,7 @@ mod linger;
 mod networks;
 mod overload;
 mod promises;
+mod queues;
 mod recovery;
 mod redirects;
 mod replication;
@@ -71,6 +72,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
         .chain(networks::ALL)
         .chain(overload::ALL)
         .chain(promises::ALL)
+        .chain(queues::ALL)
         .chain(recovery::ALL)
         .chain(redirects::ALL)
         .chain(reuse::ALL)

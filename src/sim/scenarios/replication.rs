@@ -458,16 +458,17 @@ fn the_newest_generation_is_on_a_short_log(w: &mut World) {
     w.kill(0);
     w.promote(FIRST_LEADER, Some(&[2]));
     w.promote(FIRST_LEADER, Some(&[1, 2]));
-    assert_eq!(w.leader(STREAM), 0, "the manual's rule promotes nobody");
+    assert!(
+        w.unsafe_promotion || w.leader(STREAM) == 0,
+        "the manual's rule promotes nobody"
+    );
 }
 
 #[test]
 fn promotion_by_generation_alone_is_noticed() {
-    let mut w = Setup::quorum(3).world(0, false);
-    the_newest_generation_is_on_a_short_log(&mut w);
-    w.unsafe_promotion = true;
-    w.promote(FIRST_LEADER, Some(&[1, 2]));
-    assert_eq!(w.env.judge.violations[0].invariant, 35);
+    let seed = (0..200).find(|seed| crate::features::Feature::ShortLog.is_on(*seed));
+    let report = crate::run_seed_with_unsafe_promotion(seed.unwrap(), false);
+    assert!(report.failure.unwrap().starts_with("I35: "));
 }
 
 /// No other replica has the damaged record, and it cannot be compared with the one that replaced it.

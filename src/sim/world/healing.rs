@@ -27,7 +27,15 @@ impl World {
         self.env.schedule(self.round_us(), Event::LastWords);
     }
 
+    /// Ends the faults for good. With etcd, every shard must then open in time.
     pub(crate) fn stop_faults(&mut self) {
+        self.end_faults();
+        if self.env.etcd.is_on {
+            self.env.await_reopening();
+        }
+    }
+
+    pub(crate) fn end_faults(&mut self) {
         self.env.note(|| "healing".to_string());
         self.env.may_inject = false;
         self.env.heal_cuts();

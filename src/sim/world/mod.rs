@@ -194,6 +194,7 @@ impl World {
             has_small_slices: false,
             replica_linger: DEFAULT_LINGER,
             work_queues: None,
+            guards: Default::default(),
             habits: Default::default(),
             tenancy: Tenancy::new(seed),
             ageing: super::ageing::Ageing::new(seed),

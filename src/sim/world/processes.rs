@@ -9,7 +9,7 @@ use crate::env::{CoreAt, Event, Fault};
 use crate::network::IDLE_TIMEOUT_US;
 
 impl World {
-    pub(super) fn make_cores(&mut self, node: usize, incarnation: u32, mut journals: Vec<Journal>) {
+    pub(crate) fn make_cores(&mut self, node: usize, incarnation: u32, mut journals: Vec<Journal>) {
         let cores = self.env.cores(node);
         journals.resize_with(cores, Journal::default);
         let at = |core| CoreAt {
