@@ -131,7 +131,7 @@ impl World {
         }
     }
 
-    fn ask_group_of_owner(&mut self, at: GroupAt, op: GroupOp) {
+    pub(super) fn ask_group_of_owner(&mut self, at: GroupAt, op: GroupOp) {
         let node = self.env.catalog.current(at.shard).leader;
         if let Some(first) = self.core_at(node, 0) {
             let core = self.env.random.upkeep.index(self.nodes[node].len());

@@ -34,6 +34,7 @@ pub(crate) enum Feature {
     WorkQueues,
     OperatedQueue,
     ShortLog,
+    MovedGroups,
 }
 
 impl Feature {
@@ -41,9 +42,11 @@ impl Feature {
     fn per_mille(self) -> u64 {
         match self {
             Self::SharedBatches => 750,
-            Self::Incidents | Self::ExtremeLinger | Self::SharedCommits | Self::SecondPublisher => {
-                400
-            }
+            Self::MovedGroups
+            | Self::Incidents
+            | Self::ExtremeLinger
+            | Self::SharedCommits
+            | Self::SecondPublisher => 400,
             Self::UnequalCores | Self::SlowRepairs | Self::OtherSettings | Self::SmallSlices => 300,
             Self::DamagedStretches | Self::UnequalLinks | Self::WideReads => 250,
             Self::ChangesOfCores

@@ -1,11 +1,12 @@
-//! Gives streams the settings of a work queue, and changes and removes them under load. `check::queues` judges them.
+//! Gives streams the settings of a work queue, changes and removes them under load, and moves and deletes their groups.
+//! `check::queues` judges them.
 
 use std::time::Duration;
 
 use felix_uring_protocol::catalog::queue::{GroupOrder, QueueSettings, set_queue};
-use felix_uring_protocol::machines::group::{GroupOp, GroupReply};
+use felix_uring_protocol::machines::group::{GroupOp, GroupReply, SeekTo};
 
-use super::consumers::{GroupAt, group_name, poll};
+use super::consumers::{GROUPS, GroupAt, group_name, poll};
 use super::env::{CoreAt, Env};
 use super::random::Choices;
 use super::world::World;
@@ -20,6 +21,8 @@ pub(super) struct WorkQueues {
     choices: Choices,
     /// How many group requests are followed by a change of settings.
     change_per_mille: u64,
+    /// `None` if no group is moved or deleted. Afterwards the checkers must allow it to repeat records.
+    moves: Option<Choices>,
 }
 
 pub(super) fn draw(choices: &mut Choices) -> QueueSettings {
@@ -40,7 +43,7 @@ pub(super) fn draw(choices: &mut Choices) -> QueueSettings {
 
 impl Env {
     /// Call it before a broker starts, and before etcd gets the catalog.
-    pub(super) fn draw_work_queues(&mut self, mut choices: Choices) {
+    pub(super) fn draw_work_queues(&mut self, mut choices: Choices, moves: Option<Choices>) {
         // An older release refuses such a catalog.
         if self.plan.legacy_nodes.contains(&true) {
             return;
@@ -55,6 +58,7 @@ impl Env {
         }
         self.work_queues = Some(WorkQueues {
             change_per_mille: *choices.pick(&[0, 0, 15, 40]),
+            moves,
             choices,
         });
     }
@@ -71,6 +75,7 @@ impl Env {
         self.work_queues = Some(WorkQueues {
             choices,
             change_per_mille: 0,
+            moves: None,
         });
     }
 
@@ -116,6 +121,30 @@ impl Env {
 }
 
 impl World {
+    /// Called with each group request. Sometimes moves or deletes a group.
+    pub(super) fn maybe_move_a_group(&mut self) {
+        let streams = self.env.streams_with_groups();
+        let queues = self.env.work_queues.as_mut();
+        let Some(choices) = queues.and_then(|queues| queues.moves.as_mut()) else {
+            return;
+        };
+        if !choices.chance(40) {
+            return;
+        }
+        let at = GroupAt {
+            shard: *choices.pick(&streams),
+            group: choices.index(GROUPS.len()),
+        };
+        let seek = |to| GroupOp::Seek { to, if_new: false };
+        let op = match choices.below(4) {
+            0 => GroupOp::Delete,
+            1 => seek(SeekTo::Earliest),
+            _ => seek(SeekTo::Offset(choices.below(30))),
+        };
+        self.env.judge.count("moves_of_groups", 1);
+        self.ask_group_of_owner(at, op);
+    }
+
     /// Called with each group request. Sometimes replaces or removes the settings of a stream.
     pub(super) fn step_work_queues(&mut self) {
         if self.env.work_queues.is_none() {

@@ -363,9 +363,15 @@ impl Judge {
         let base = stream.map_or(0, |image| image.base);
         let letters = log_of(journal, at.shard, SimLog::GroupDeadLetters);
         let letters = letters.map_or_else(Letters::new, |image| letters_in(image, at.group));
+        // A work queue's leader hides the records that a follower has trimmed. I110 judges that trim.
+        let hidden = if self.has_kept(at.shard) {
+            self.trimmed_for(at)
+        } else {
+            0
+        };
         let group = self.groups.groups.entry(at).or_default();
         // A leader may have crashed while it stored a position behind records that only it had trimmed.
-        group.trimmed = group.trimmed.max(base.min(passed.end));
+        group.trimmed = group.trimmed.max(base.max(hidden).min(passed.end));
         let base = base.max(group.trimmed);
         let lost = (passed.start.max(base)..passed.end).find(|offset| {
             let record = stream.and_then(|image| image.record(*offset)).cloned();

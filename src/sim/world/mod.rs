@@ -148,7 +148,9 @@ impl World {
         world.env.draw_ageing();
         world.env.draw_habits(seed);
         if let Some(choices) = Feature::WorkQueues.choices(seed) {
-            world.env.draw_work_queues(choices);
+            world
+                .env
+                .draw_work_queues(choices, Feature::MovedGroups.choices(seed));
         }
         if is_on_etcd {
             world.env.draw_etcd();

@@ -122,7 +122,7 @@ impl World {
         self.env.schedule(for_us, Event::Resume { node });
     }
 
-    pub(super) fn resume(&mut self, node: usize) {
+    pub(crate) fn resume(&mut self, node: usize) {
         let Some(backlog) = self.paused[node].take() else {
             return;
         };

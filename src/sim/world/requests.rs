@@ -62,6 +62,7 @@ impl World {
         self.group_requests_made += 1;
         self.ask_a_group();
         self.step_work_queues();
+        self.maybe_move_a_group();
         let gap_us = self.env.plan.request_gap_us.max(20_000);
         let after_us = self.env.random.upkeep.below(2 * gap_us);
         self.env.schedule(after_us, Event::GroupRequest);

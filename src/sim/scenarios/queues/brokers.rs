@@ -6,7 +6,7 @@ use super::{Run, STREAM};
 use crate::catalog::node_index;
 use crate::consumers::{GROUPS, poll};
 use crate::core::{GROUP_LIMITS, stream_of};
-use crate::env::{Event, Fault};
+use crate::env::Fault;
 use crate::etcd::FASTEST_CLOCK_RATE;
 
 /// Longer than a sweep and a survey, in which brokers act on what they have learned of each other.
@@ -113,15 +113,27 @@ impl Run<'_> {
         if process.is_none() || self.world.held[node] {
             return;
         }
+        let has_died = |run: &Self| run.world.core_at(node, 0) != process;
         if self.world.env.etcd.is_on {
-            self.world.env.stop_in_order(node);
-            self.within(4_000, |run| run.world.core_at(node, 0) != process);
-        } else {
-            self.world.begin_drain(node);
-            self.within(3_000, |run| run.world.nodes[node][0].is_finished());
-            self.world.crash_if_up(node);
+            self.world.env.begin_hand_over(node);
+            self.within(2_000, |run| {
+                has_died(run) || run.world.member(node).is_drained()
+            });
         }
-        self.world.dispatch(Event::Restart { node });
+        self.world.begin_drain(node);
+        self.within(3_000, |run| {
+            has_died(run) || run.world.nodes[node][0].is_finished()
+        });
+        if has_died(self) {
+            return;
+        }
+        if self.world.env.etcd.is_on {
+            self.world.resume(node);
+            self.world.end_process(node);
+        } else {
+            self.world.kill(node);
+        }
+        self.world.boot(node);
         self.within(5_000, |run| run.world.leads_openly(STREAM));
     }
 

@@ -29,8 +29,12 @@ pub(super) fn draw_settings(choices: &mut Choices, version: u64) -> QueueSetting
 impl Run<'_> {
     pub(super) fn operate(&mut self) {
         let group = self.choices.index(GROUPS.len());
-        match self.choices.below(12) {
-            0 | 1 => self.seek(group, SeekTo::Earliest),
+        if self.choices.chance(500) {
+            // The group's jobs then wait through what happens to the brokers next.
+            self.workers.per_mille[group] = 0;
+        }
+        match self.choices.below(13) {
+            0 | 1 | 8 => self.seek(group, SeekTo::Earliest),
             2 => {
                 let offset = self.draw_offset();
                 self.seek(group, SeekTo::Offset(offset));
