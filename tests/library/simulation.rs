@@ -54,6 +54,30 @@ fn histories_of_producers_locks_commits_and_watches_hold() {
     }
 }
 
+#[test]
+#[ignore = "long; run with --include-ignored"]
+fn operated_queues_keep_their_promises() {
+    for name in [
+        "a_queue_is_operated_on_etcd",
+        "a_queue_is_operated_with_a_file",
+    ] {
+        let totals = simulate(&format!("--no-kept --scenario {name} --seeds 30"));
+        let readings = [
+            "seeks_back",
+            "seeks_forward",
+            "groups_deleted",
+            "jobs_skipped",
+            "jobs_discarded",
+            "jobs_redriven",
+            "joins_to_queues",
+            "resends_to_queues",
+            "checked_backlog_refusals",
+            "claims_through_changes",
+        ];
+        assert_counts_above(0, &totals["readings"], &readings);
+    }
+}
+
 /// Checks that every seed passes, and that together they cover the intended faults and operations.
 #[test]
 #[ignore = "long; run with --include-ignored"]
@@ -110,6 +134,7 @@ fn simulated_clusters_keep_their_invariants() {
         "ordered_batches",
         "records_taken_back",
         "delayed_retries",
+        "moves_of_groups",
     ];
     assert_counts_above(0, &totals["readings"], &readings);
     let faults = [

@@ -25,7 +25,7 @@ use felix_uring_protocol::wire::internal::Payloads;
 use serde_json::{Value, json};
 
 use super::host::{CLIENT, conn_id, event_stream};
-use super::outcomes::{cache_outcome, failed, group_outcome};
+use super::outcomes::{cache_outcome, failed, group_outcome, is_draining};
 use super::{Core, Work};
 use crate::catalog::TENANTS;
 use crate::check::Ended;
@@ -410,6 +410,8 @@ impl Core {
         match self.clients.pending.remove(&(conn.index, stream)) {
             // A revocation ends an idle QUIC stream with an error.
             None if is_refusal && who == Subject::Revocable => {}
+            // A broker that stops refuses the authentication of a new QUIC stream, and not only its request.
+            None if is_draining(&answer) => {}
             Some(Pending::Cache(request, sent)) => {
                 let ended = cache_outcome(answer);
                 self.check_revocation(env, &request, sent, &ended);

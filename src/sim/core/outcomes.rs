@@ -2,7 +2,7 @@
 
 use felix_uring_protocol::machines::cache::{CacheFailure, CacheReply};
 use felix_uring_protocol::machines::group::{Delivered, GroupInfo, GroupRefusal, GroupReply};
-use felix_uring_protocol::wire::client::{Answer, Refusal, RetryClass};
+use felix_uring_protocol::wire::client::{Answer, ErrorCode, Refusal, RetryClass};
 
 use crate::check::Ended;
 
@@ -11,6 +11,10 @@ pub(super) fn failed(refusal: &Refusal) -> Ended {
         Some(RetryClass::OutcomeUnknown) => Ended::Indeterminate,
         _ => Ended::Refused,
     }
+}
+
+pub(super) fn is_draining(answer: &Answer) -> bool {
+    matches!(answer, Answer::ErrorAnswer(error) if error.code == Some(ErrorCode::Draining.into()))
 }
 
 pub(super) fn cache_outcome(answer: Answer) -> Ended {

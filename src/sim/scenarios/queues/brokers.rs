@@ -48,15 +48,17 @@ impl Run<'_> {
 
     fn is_healthy(&mut self) -> bool {
         let env = &self.world.env;
-        let is_placed =
-            !env.etcd.is_on || (env.state(STREAM).goal.is_none() && env.is_redundant(STREAM));
-        is_placed
+        let is_whole = if env.etcd.is_on {
+            env.state(STREAM).goal.is_none() && env.is_redundant(STREAM)
+        } else {
+            self.world.mended(STREAM)
+        };
+        is_whole
             && self.publishers.is_idle()
             && self.workers.is_idle()
             && (0..self.world.nodes.len()).all(|node| self.is_informed(node))
             && self.world.leads_openly(STREAM)
             && self.world.is_caught_up(STREAM)
-            && self.world.mended(STREAM)
     }
 
     /// Stops the faults and the clients, and waits for the cluster to be healthy.
@@ -146,6 +148,9 @@ impl Run<'_> {
 
     fn wipe_a_follower(&mut self) {
         self.recover();
+        if !self.world.mended(STREAM) {
+            return;
+        }
         let node = self.draw_follower();
         self.wipe(node);
         self.await_refill(node);

@@ -168,16 +168,22 @@ impl Run<'_> {
         });
         let request = json!({"type": "extension", "name": "felix-uring.group_skip", "body": body});
         self.world.nodes[core.node][0].send_json(&mut self.world.env, conn, STREAM, request);
-        self.workers.skipping = Some(conn);
+        self.workers.skipping = Some((conn, offset));
         self.within(60_000, |run| {
             run.workers.skipping.is_none() || run.world.core_at(core.node, 0) != Some(core)
         });
+        self.workers.skipping = None;
         self.world.env.judge.on_skip_ended(group_at(group));
         self.world.disconnect(Some(connection));
     }
 
     pub(super) fn hear_skip(&mut self, conn: u32, frame: &ToClient) {
-        if self.workers.skipping.take_if(|own| *own == conn).is_some() {
+        if self
+            .workers
+            .skipping
+            .take_if(|(own, _)| *own == conn)
+            .is_some()
+        {
             let is_refused = matches!(
                 frame,
                 ToClient::Answer(Answer::ErrorAnswer(_) | Answer::NotLeader(_))

@@ -54,7 +54,7 @@ struct Backlog {
     /// [`Run::changes`] and the shard's generation. Two views tell of the time between them only if these are equal.
     epoch: (u64, u64),
     limit: u64,
-    /// The first record that a named group has not finished by the leader's disk.
+    /// The first record that a named group has not finished, by the leader's disk and its answers.
     earliest: u64,
     /// The first job that a named group is certainly owed.
     latest: Option<u64>,
@@ -217,10 +217,11 @@ impl Run<'_> {
         }
         let named = (0..GROUPS.len()).filter(|group| self.is_named(*group));
         let on_disk = |group| first_unfinished_on_disk(group_at(group), self.journal(node));
+        let earliest = named.clone().map(on_disk).min()?;
         Some(Backlog {
             epoch: (self.changes, current.generation),
             limit: self.settings.max_backlog_bytes?,
-            earliest: named.clone().map(on_disk).min()?,
+            earliest: earliest.min(self.workers.lowest_in_flight()),
             latest: named.filter_map(|group| self.first_owed(group)).min(),
         })
     }

@@ -23,8 +23,8 @@ pub(super) struct Workers {
     /// The ticket for which [`Run::ask`] waits, and then its reply.
     awaited: Option<u64>,
     reply: Option<GroupReply>,
-    /// The connection of the operator's unanswered skip.
-    pub skipping: Option<u32>,
+    /// The connection and the offset of the operator's unanswered skip.
+    pub skipping: Option<(u32, u64)>,
     /// Redriven jobs, by group. They may lie far below the others.
     pub redriven: BTreeSet<(usize, u64)>,
 }
@@ -51,6 +51,16 @@ impl Workers {
 
     pub(super) fn is_idle(&self) -> bool {
         self.asked.is_empty()
+    }
+
+    /// The lowest job that an unanswered request is finishing. It may be finished on the leader's disk alone.
+    pub(super) fn lowest_in_flight(&self) -> u64 {
+        let offsets = self.asked.values().filter_map(|asked| match asked.op {
+            GroupOp::Ack { offset } | GroupOp::Discard { offset } => Some(offset),
+            _ => None,
+        });
+        let skipped = self.skipping.map(|(_, offset)| offset);
+        offsets.chain(skipped).min().unwrap_or(u64::MAX)
     }
 
     /// The offsets of the group's unanswered acks.
