@@ -18,6 +18,7 @@ pub(super) struct Guards {
     /// `retention-grace-s`. `None` in a run whose cores get each catalog as it is.
     pub grace: Option<Duration>,
     directories: BTreeMap<usize, Directory>,
+    wiped_us: BTreeMap<usize, u64>,
 }
 
 #[derive(Debug)]
@@ -29,8 +30,14 @@ struct Directory {
 }
 
 impl Guards {
-    pub(super) fn on_wiped(&mut self, node: usize) {
+    pub(super) fn on_wiped(&mut self, node: usize, now_us: u64) {
         self.directories.remove(&node);
+        self.wiped_us.insert(node, now_us);
+    }
+
+    /// The time before which the broker remembers no catalog.
+    pub(super) fn wiped_us(&self, node: usize) -> u64 {
+        self.wiped_us.get(&node).copied().unwrap_or(0)
     }
 }
 

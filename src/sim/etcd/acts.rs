@@ -219,7 +219,7 @@ impl World {
         let env = &mut self.env;
         env.etcd.brokers[node].storage = Id(env.etcd.choices.number());
         env.etcd.brokers[node].remembered = None;
-        env.guards.on_wiped(node);
+        env.guards.on_wiped(node, env.now_us);
         for core in &mut self.nodes[node] {
             core.journal = Journal::default();
         }

@@ -28,8 +28,8 @@ struct Account {
 #[derive(Debug, Clone, Copy)]
 struct Promise {
     from: u64,
-    /// The end of the grace period, if the group has been removed from `keep_for`.
-    until_us: Option<u64>,
+    /// When the group was removed from `keep_for`, if it was.
+    removed_us: Option<u64>,
 }
 
 impl Ledger {
@@ -42,27 +42,29 @@ impl Ledger {
         let promise = &mut self.accounts[group].promise;
         *promise = Some(Promise {
             from: promise.map_or(from, |earlier| earlier.from.min(from)),
-            until_us: None,
+            removed_us: None,
         });
     }
 
     /// The group has left `keep_for`. An earlier grace period may still be running on some broker, so it stands.
-    pub(super) fn on_removed(&mut self, group: usize, until_us: u64) {
+    pub(super) fn on_removed(&mut self, group: usize, now_us: u64) {
         if let Some(promise) = &mut self.accounts[group].promise {
-            promise.until_us.get_or_insert(until_us);
+            promise.removed_us.get_or_insert(now_us);
         }
     }
 
-    pub(super) fn end_grace_periods(&mut self, now_us: u64) {
+    /// Ends the grace periods that began before `before_us`.
+    pub(super) fn end_grace_periods(&mut self, before_us: u64) {
         for account in &mut self.accounts {
-            let is_over = |promise: &mut Promise| promise.until_us.is_some_and(|end| end <= now_us);
+            let is_over =
+                |promise: &mut Promise| promise.removed_us.is_some_and(|at_us| at_us < before_us);
             account.promise.take_if(is_over);
         }
     }
 
     pub(super) fn is_in_grace(&self, group: usize) -> bool {
         let promise = self.accounts[group].promise;
-        promise.is_some_and(|promise| promise.until_us.is_some())
+        promise.is_some_and(|promise| promise.removed_us.is_some())
     }
 
     /// A request that may finish these jobs has been sent.

@@ -21,6 +21,7 @@ use super::script::{STREAM, Setup};
 use crate::consumers::{GROUPS, GroupAt, group_name};
 use crate::core::stream_of;
 use crate::disk::Journal;
+use crate::etcd::FASTEST_CLOCK_RATE;
 use crate::random::Choices;
 use crate::world::World;
 use ledger::Ledger;
@@ -195,7 +196,7 @@ impl<'w> Run<'w> {
         self.send_polls();
         self.world.pass(STEP_MS);
         self.world.end_grace_periods();
-        self.ledger.end_grace_periods(self.world.env.now_us);
+        self.end_grace_periods();
         self.follow_settings();
         self.hear_groups();
         for (conn, frame) in self.world.take_unclaimed_frames() {
@@ -203,6 +204,23 @@ impl<'w> Run<'w> {
             self.hear_skip(conn, &frame);
         }
         self.check_kept();
+    }
+
+    /// A grace period ends by the fastest clock. As the manual says, it also ends with the last broker that knew the
+    /// group, and with a catalog file that broker must be a replica.
+    fn end_grace_periods(&mut self) {
+        let env = &self.world.env;
+        let grace = env.guards.grace.expect("the run has guards");
+        let grace_us = grace.as_micros() as u64 * 1000 / FASTEST_CLOCK_RATE;
+        let replicas = &env.catalog.current(STREAM).replicas;
+        let witnesses =
+            (0..env.plan.nodes).filter(|node| env.etcd.is_on || replicas.contains(node));
+        let remembered_from_us = witnesses.map(|node| env.guards.wiped_us(node)).min();
+        let before_us = env
+            .now_us
+            .saturating_sub(grace_us)
+            .max(remembered_from_us.unwrap_or(0));
+        self.ledger.end_grace_periods(before_us);
     }
 
     /// Notes which brokers have the newest settings. Once all do, the named groups keep what no replica has trimmed.

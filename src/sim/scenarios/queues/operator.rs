@@ -11,7 +11,6 @@ use super::{Run, STREAM, group_at};
 use crate::consumers::{GROUPS, group_name};
 use crate::core::stream_of;
 use crate::env::CoreAt;
-use crate::etcd::FASTEST_CLOCK_RATE;
 use crate::random::Choices;
 use crate::work_queues;
 
@@ -78,11 +77,9 @@ impl Run<'_> {
         self.informed_since_us.fill(None);
         self.world.change_queue(STREAM, settings);
         let env = &self.world.env;
-        let grace = env.guards.grace.expect("the run has guards");
-        let until_us = env.now_us + grace.as_micros() as u64 * 1000 / FASTEST_CLOCK_RATE;
         for group in 0..GROUPS.len() {
             if !self.is_named(group) {
-                self.ledger.on_removed(group, until_us);
+                self.ledger.on_removed(group, env.now_us);
             }
         }
         // A broker that starts with an old file would rightly forget a group that was added since.
