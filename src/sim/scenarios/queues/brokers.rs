@@ -46,12 +46,16 @@ impl Run<'_> {
         if is_first { 0 } else { drawn }
     }
 
-    fn is_healthy(&mut self) -> bool {
+    fn is_healthy(&self) -> bool {
         let env = &self.world.env;
         let is_whole = if env.etcd.is_on {
             env.state(STREAM).goal.is_none() && env.is_redundant(STREAM)
         } else {
-            self.world.mended(STREAM)
+            // A damaged replica may have had a longer log than its leader, so its former end says nothing.
+            let key = stream_of(STREAM);
+            let tail = self.journal(self.world.leader(STREAM)).durable_tail(key);
+            let mut journals = self.replicas().into_iter().map(|node| self.journal(node));
+            journals.all(|journal| !journal.is_damaged(key) && journal.durable_tail(key) == tail)
         };
         is_whole
             && self.publishers.is_idle()
@@ -67,7 +71,7 @@ impl Run<'_> {
         self.publishers.per_mille = 0;
         self.workers.per_mille.fill(0);
         for _ in 0..30 {
-            if self.within(3_000, Self::is_healthy) {
+            if self.within(3_000, |run| run.is_healthy()) {
                 return;
             }
             self.world.follow_remedies();
