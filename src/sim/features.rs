@@ -32,6 +32,9 @@ pub(crate) enum Feature {
     SecondPublisher,
     SmallSlices,
     WorkQueues,
+    OperatedQueue,
+    ShortLog,
+    MovedGroups,
 }
 
 impl Feature {
@@ -39,9 +42,11 @@ impl Feature {
     fn per_mille(self) -> u64 {
         match self {
             Self::SharedBatches => 750,
-            Self::Incidents | Self::ExtremeLinger | Self::SharedCommits | Self::SecondPublisher => {
-                400
-            }
+            Self::MovedGroups
+            | Self::Incidents
+            | Self::ExtremeLinger
+            | Self::SharedCommits
+            | Self::SecondPublisher => 400,
             Self::UnequalCores | Self::SlowRepairs | Self::OtherSettings | Self::SmallSlices => 300,
             Self::DamagedStretches | Self::UnequalLinks | Self::WideReads => 250,
             Self::ChangesOfCores
@@ -52,7 +57,8 @@ impl Feature {
             Self::IdleShards | Self::HastyOperator | Self::OutageDrill | Self::ExtremeSettings => {
                 150
             }
-            Self::PlannedAct | Self::BurstAfterFaults => 60,
+            Self::OperatedQueue => 100,
+            Self::PlannedAct | Self::BurstAfterFaults | Self::ShortLog => 60,
         }
     }
 

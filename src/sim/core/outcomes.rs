@@ -2,7 +2,7 @@
 
 use felix_uring_protocol::machines::cache::{CacheFailure, CacheReply};
 use felix_uring_protocol::machines::group::{Delivered, GroupInfo, GroupRefusal, GroupReply};
-use felix_uring_protocol::wire::client::{Answer, Refusal, RetryClass};
+use felix_uring_protocol::wire::client::{Answer, ErrorCode, Refusal, RetryClass};
 
 use crate::check::Ended;
 
@@ -11,6 +11,10 @@ pub(super) fn failed(refusal: &Refusal) -> Ended {
         Some(RetryClass::OutcomeUnknown) => Ended::Indeterminate,
         _ => Ended::Refused,
     }
+}
+
+pub(super) fn is_draining(answer: &Answer) -> bool {
+    matches!(answer, Answer::ErrorAnswer(error) if error.code == Some(ErrorCode::Draining.into()))
 }
 
 pub(super) fn cache_outcome(answer: Answer) -> Ended {
@@ -23,8 +27,8 @@ pub(super) fn cache_outcome(answer: Answer) -> Ended {
     })
 }
 
-/// Converts the answer to a consumer group request. Records, dead-letter lists and group descriptions keep their
-/// content; any other success becomes `GroupReply::Settled`, which has none.
+/// Converts the answer to a consumer group request. Records, dead-letter lists, positions and descriptions keep
+/// their content; any other success becomes `GroupReply::Settled`, which has none.
 pub(super) fn group_outcome(answer: Answer) -> Result<GroupReply, GroupRefusal> {
     Ok(match answer {
         Answer::GroupRecords(it) => {
@@ -46,6 +50,10 @@ pub(super) fn group_outcome(answer: Answer) -> Result<GroupReply, GroupRefusal> 
             owed: it.owed,
             dead_letters: it.dead_letters,
         }),
+        Answer::GroupPosition(position) => GroupReply::Position {
+            offset: position.offset,
+            moved: position.moved,
+        },
         Answer::ErrorAnswer(_) => return Err(GroupRefusal::Busy),
         Answer::NotLeader(_) => return Err(GroupRefusal::Log(CacheFailure::Moved)),
         _ => GroupReply::Settled,

@@ -148,7 +148,9 @@ impl World {
         world.env.draw_ageing();
         world.env.draw_habits(seed);
         if let Some(choices) = Feature::WorkQueues.choices(seed) {
-            world.env.draw_work_queues(choices);
+            world
+                .env
+                .draw_work_queues(choices, Feature::MovedGroups.choices(seed));
         }
         if is_on_etcd {
             world.env.draw_etcd();
@@ -194,6 +196,7 @@ impl World {
             has_small_slices: false,
             replica_linger: DEFAULT_LINGER,
             work_queues: None,
+            guards: Default::default(),
             habits: Default::default(),
             tenancy: Tenancy::new(seed),
             ageing: super::ageing::Ageing::new(seed),
