@@ -114,7 +114,15 @@ async fn groups_without_consumers_and_slow_subscribers_are_named() {
         .await;
     let _unread = client.subscribe(&token, FIRST, StartAt::Earliest).await;
     let lag = lag(&brokers);
-    let group = json!({ "shard": "stream:t1/default/first#0", "group": member.group, "offset": 3, "lag_records": 37, "dead_letters": 0 });
+    let group = json!({
+        "shard": "stream:t1/default/first#0",
+        "group": member.group,
+        "offset": 3,
+        "lag_records": 37,
+        "dead_letters": 0,
+        "backlog_bytes": null,
+        "max_backlog_bytes": null,
+    });
     assert_eq!(lag["groups"], json!([group]));
     assert_eq!(lag["subscribers"][0]["subject"], "sleeper");
     assert!(

@@ -158,7 +158,7 @@ impl Groups {
         reply: Reply,
     ) {
         let result = reply.map(drop);
-        self.keeping.on_group_write(cx, &key.0);
+        super::keep::on_group_write(cx, &key.0);
         if let (
             GroupWrite::Entry {
                 offset,

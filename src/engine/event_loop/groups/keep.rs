@@ -22,55 +22,41 @@ pub(crate) enum Backlog {
     Full(FullBacklog),
 }
 
-/// What a core reports of its backlogs.
-#[derive(Default)]
-pub(super) struct Keeping {
-    /// The fullest backlog that the current sweep has seen.
-    fullest_percent: u64,
+pub(super) fn on_group_write(cx: &mut Context<impl Host>, shard: &ShardId) {
+    if cx.has_keepers()
+        && let Some(log) = cx.find_main_log(shard)
+    {
+        cx.drive_keeper(log, Keeper::on_group_write);
+    }
 }
 
-impl Keeping {
-    pub(super) fn on_group_write(&mut self, cx: &mut Context<impl Host>, shard: &ShardId) {
-        if cx.has_keepers()
-            && let Some(log) = cx.find_main_log(shard)
-        {
-            cx.drive_keeper(log, Keeper::on_group_write);
-        }
+/// Holds the whole log for a group that is about to be moved or deleted. Returns false while the request could be
+/// given records that a follower lacks, or that a trim in flight is about to delete.
+pub(super) fn hold_for_rewind(
+    cx: &mut Leading<impl Host>,
+    log: LogRef,
+    (shard, group): &GroupKey,
+) -> bool {
+    if !cx.queue_settings(shard).keep_for.contains(&**group) {
+        return true;
     }
-
-    /// Holds the whole log for a group that is about to be moved or deleted. Returns false while the request could be
-    /// given records that a follower lacks, or that a trim in flight is about to delete.
-    pub(super) fn hold_for_rewind(
-        &mut self,
-        cx: &mut Leading<impl Host>,
-        log: LogRef,
-        (shard, group): &GroupKey,
-    ) -> bool {
-        if !cx.queue_settings(shard).keep_for.contains(&**group) {
-            return true;
-        }
-        if cx.has_unjudged_start(log) {
-            return false;
-        }
-        cx.drive_keeper(log, Keeper::hold_everything);
-        let highest_hold = cx.keeper(log).map_or(0, Keeper::highest_hold);
-        let trimmed_below = cx.storage.retention_due(log).min(highest_hold);
-        trimmed_below <= cx.storage.base(log) || cx.storage.is_settled(log)
+    if cx.has_unjudged_start(log) {
+        return false;
     }
-
-    pub(super) fn handle_catalog(&mut self, cx: &mut Context<impl Host>) {
-        cx.configure_keepers();
-    }
-
-    /// Call it at the end of each sweep.
-    pub(super) fn report(&mut self, cx: &Context<impl Host>) {
-        let health = cx.state.metrics().health(cx.index.into());
-        let percent = std::mem::take(&mut self.fullest_percent);
-        health.queue_backlog_percent.set(percent);
-    }
+    cx.drive_keeper(log, Keeper::hold_everything);
+    let highest_hold = cx.keeper(log).map_or(0, Keeper::highest_hold);
+    let trimmed_below = cx.storage.retention_due(log).min(highest_hold);
+    trimmed_below <= cx.storage.base(log) || cx.storage.is_settled(log)
 }
 
 impl Groups {
+    /// Call it at the end of each sweep.
+    pub(super) fn report_backlogs(&mut self, cx: &Context<impl Host>) {
+        let health = cx.state.metrics().health(cx.index.into());
+        let percent = std::mem::take(&mut self.fullest_backlog);
+        health.queue_backlog_percent.set(percent);
+    }
+
     /// Call it in each sweep for every led stream.
     pub(super) fn follow_kept_groups(
         &mut self,
@@ -91,7 +77,7 @@ impl Groups {
         let limit = cx.queue_settings(shard).max_backlog_bytes;
         if let Some((limit, bytes)) = limit.zip(cx.backlog_bytes(log)) {
             let percent = bytes.saturating_mul(100) / limit.max(1);
-            self.keeping.fullest_percent = self.keeping.fullest_percent.max(percent);
+            self.fullest_backlog = self.fullest_backlog.max(percent);
         }
     }
 

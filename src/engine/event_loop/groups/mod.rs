@@ -77,7 +77,8 @@ pub(crate) struct Groups {
     kept_bytes: usize,
     /// No group could make room since the last housekeeping, so none is looked for.
     are_all_in_use: bool,
-    keeping: keep::Keeping,
+    /// The fullest backlog that the current sweep has seen, in percent of its limit.
+    fullest_backlog: u64,
     losses: losses::Losses,
     burials: burials::Burials,
     pub ages: ages::Ages,
@@ -206,7 +207,7 @@ impl Groups {
             return cx.reply(ticket, Err(Failure::Full(Limit::GroupRecords)));
         }
         if let GroupTask::Op(op @ (GroupOp::Seek { .. } | GroupOp::Delete)) = &task {
-            if !self.keeping.hold_for_rewind(cx, log, &key) {
+            if !keep::hold_for_rewind(cx, log, &key) {
                 return cx.reply(ticket, Ok(Response::Group(Err(GroupRefusal::Busy))));
             }
             if *op == GroupOp::Delete {
@@ -368,7 +369,7 @@ impl Groups {
             }
         }
         if slice.is_last {
-            self.keeping.report(cx);
+            self.report_backlogs(cx);
             self.answer_inquiry(cx, caches);
         }
     }
@@ -414,7 +415,7 @@ impl Groups {
     }
 
     pub(super) fn handle_catalog(&mut self, cx: &mut Leading<impl Host>, caches: &mut Caches) {
-        self.keeping.handle_catalog(cx);
+        cx.configure_keepers();
         self.losses.handle_catalog(cx);
         self.ages.handle_catalog(cx);
         for key in self.all() {
