@@ -280,3 +280,42 @@ async fn a_plan_says_what_it_replays_and_what_it_could_not_find_out() {
     let set = format!("set {QUEUE_PATH} --max-backlog-bytes 1000 --dry-run");
     assert_ends(&Operator::of(&brokers).run(&set), 0, "could not find out");
 }
+
+#[test]
+fn a_replay_from_a_time_skips_no_job_of_a_shard_that_is_behind() {
+    let Some(brokers) = harness::start(1, |_| {}) else {
+        return;
+    };
+    let jobs = "stream/t1/default/jobs";
+    Operator::of(&brokers).change(&format!("create {jobs} --shards 2"));
+    let run = |line: String| {
+        let perms = [ADMIN, &["stream.publish:*"]].concat();
+        command_with(&brokers, token(&brokers, "operator", &perms), &line)
+    };
+    let publish_to_both_shards = || {
+        let file = brokers.cluster.ca();
+        for key in 0..8 {
+            let line = format!("publish {jobs} --key {key} --file {}", file.display());
+            assert_ends(&run(line), 0, "");
+        }
+    };
+    let seek = |flags: &str| run(format!("group seek {jobs} workers --yes {flags}"));
+    publish_to_both_shards();
+    assert_ends(&seek("--to earliest"), 0, "");
+    let format = time::format_description::well_known::Rfc3339;
+    let deployed = time::OffsetDateTime::now_utc().format(&format).unwrap();
+    publish_to_both_shards();
+    assert_ends(&seek("--shard 0 --to latest"), 0, "");
+
+    assert_ends(
+        &seek(&format!("--to {deployed}")),
+        1,
+        "in shard 1 the group",
+    );
+    assert_ends(&seek(&format!("--to {deployed} --shard 0")), 0, "done");
+    assert_ends(
+        &seek(&format!("--to {deployed} --shard 1")),
+        0,
+        "would skip",
+    );
+}

@@ -265,6 +265,9 @@ struct Move {
     to: u64,
     /// The dead letters that a replay delivers again.
     dead_letters_again: usize,
+    /// The group has a position, and moves forward.
+    #[serde(skip)]
+    skips: bool,
 }
 
 impl Named {
@@ -337,7 +340,12 @@ impl Named {
         } else {
             "create"
         };
-        let findings = self.judge_moves(client, &moves).await?;
+        let mut findings = self.judge_moves(client, &moves).await?;
+        if matches!(position, Position::Time(_)) {
+            let skipping = moves.iter().filter(|planned| planned.skips);
+            let is_replay = moves.iter().any(|planned| planned.from > Some(planned.to));
+            findings.check_skips(skipping.map(|planned| planned.shard), is_replay);
+        }
         let mut columns = vec!["shard", "from", "to"];
         let has_letters = moves.iter().any(|planned| planned.dead_letters_again > 0);
         columns.extend(has_letters.then_some("dead_letters_again"));
@@ -383,6 +391,7 @@ impl Named {
             shard,
             from: info.committed,
             to,
+            skips: !is_replay && info.committed.is_some(),
             dead_letters_again: letters.iter().filter(|offset| **offset >= to).count(),
         })
     }
@@ -398,8 +407,7 @@ impl Named {
         .await?;
         let count: usize = moves.iter().map(|planned| planned.dead_letters_again).sum();
         if statuses.iter().any(Option::is_none) {
-            let skipped =
-                "a broker before 0.8.0 leaves dead letters out of a replay; redrive them first";
+            let skipped = "a broker before 0.8.0 leaves dead letters out of a replay, so redrive them first, and repeats discarded records";
             findings.warnings.push(skipped.to_owned());
         } else if count > 0 {
             let plural = if count == 1 { "" } else { "s" };

@@ -19,7 +19,7 @@ const MEASURING_PATIENCE: Duration = Duration::from_secs(30);
 pub(crate) struct Guard {
     #[command(flatten)]
     consent: Consent,
-    /// Go ahead although publishes would then be refused, or the group to delete has members
+    /// Go ahead although publishes would then be refused, a replay would skip records, or the group to delete has members
     #[arg(long)]
     force: bool,
 }
@@ -43,6 +43,23 @@ impl Findings {
             let unknown = "a broker before 0.8.0 does not tell whether the group has idle members, \
                            which would create it again and repeat all records";
             self.warnings.push(unknown.to_owned());
+        }
+    }
+
+    /// A time that is meant as a replay moves the group forward in a shard where it is far behind.
+    pub(super) fn check_skips(&mut self, shards: impl Iterator<Item = u32>, is_replay: bool) {
+        let Some(shards) = some_shards(shards) else {
+            return;
+        };
+        let skips = format!(
+            "in {shards} the group has not come that far, and would skip unfinished records"
+        );
+        if is_replay {
+            self.objections.push(format!(
+                "{skips}; move only the other shards, each with --shard, or add --force"
+            ));
+        } else {
+            self.warnings.push(skips);
         }
     }
 

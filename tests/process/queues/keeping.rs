@@ -61,6 +61,29 @@ async fn a_removed_group_keeps_its_jobs_at_a_broker_that_never_knew_it_and_refus
     }
 }
 
+/// Retention goes by segments. The leader begins a new one after the finished jobs, and its followers do not.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn followers_delete_what_their_leader_has_although_they_go_on_writing_that_segment() {
+    let Some(mut brokers) = start_queue("--keep-for workers --retention-age 10s") else {
+        return;
+    };
+    let (_client, mut publisher) = client(&brokers, 0).await;
+    publish_records(&mut publisher, 0..5).await;
+    let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
+    member.seek(StartAt::Latest, false).await.unwrap();
+    brokers.stop(0);
+    brokers.start_node(0);
+    Operator::of(&brokers).change(&format!("move {QUEUE_PATH}/0 --leader {}", node(0)));
+    let (_client, mut publisher) = client(&brokers, 0).await;
+    let trimmed = async {
+        while (0..3).any(|node| base(&brokers, node, QUEUE) < 5) {
+            publisher.publish_until_taken(QUEUE).await;
+            tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, trimmed).await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refusal_asks_for_no_workers_if_the_oldest_job_waits_for_its_retry() {
     let settings = "--keep-for workers --max-backlog-bytes 2000 --group-retry-delays 12h";

@@ -220,13 +220,14 @@ impl<H: Host> Stream<'_, H> {
             };
             identity.authorize(Action::GroupConsume, resource)?;
             let route = found(routes.stream(tenant, &query.namespace, &query.stream))?;
-            let queue = queue_of(routes.catalog(), &shard_at(route, 0)?.shard_id);
+            let shard = &shard_at(route, 0)?.shard_id;
+            let queue = queue_of(routes.catalog(), shard);
             view.visibility_ms = millis(queue.visibility_timeout.unwrap_or(limits.claim));
             view.max_attempts = queue.max_attempts.or(Some(limits.attempts));
             let retry_delays = limits.retry_delays_of(queue);
             view.retry_delays_ms = retry_delays.iter().copied().map(millis).collect();
             view.ordered = queue.order == GroupOrder::Shard;
-            view.kept = queue.keep_for.contains(query.group.as_str());
+            view.kept = self.cx.is_in_backlog(shard, query.group.as_str());
         }
         self.answer_later(&view);
         Ok(())

@@ -48,6 +48,12 @@ impl<H: Host> Context<H> {
         queue_of(self.routes.catalog(), shard)
     }
 
+    /// Whether the catalog names the group in the stream's `keep_for`, which a group in its grace period is not.
+    pub(crate) fn is_in_backlog(&self, shard: &ShardId, group: &str) -> bool {
+        self.queue_settings(shard).keep_for.contains(group)
+            && !removed_groups(self.routes.catalog(), shard).contains(group)
+    }
+
     #[inline]
     pub(crate) fn keeper(&self, log: LogRef) -> Option<&Keeper> {
         self.keepers.by_log.get(&log)

@@ -36,7 +36,7 @@ impl Groups {
         let activity = activity.unwrap_or_default();
         let now = cx.mono;
         let settings = cx.queue_settings(shard);
-        let is_kept = settings.keep_for.contains(&**group);
+        let is_kept = cx.is_in_backlog(shard, group);
         let limit = settings.max_backlog_bytes;
         let rewind = rewind_to.zip(limit).filter(|_| is_kept);
         GroupStatusView {

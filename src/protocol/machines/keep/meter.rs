@@ -77,6 +77,17 @@ impl Tally {
         let at = self.points.partition_point(|point| point.offset < offset);
         self.end.bytes - self.points.get(at).unwrap_or(&self.end).bytes
     }
+
+    /// The bytes from `offset` to the next point, if the records between two points are of one size.
+    fn rest_of_gap(&self, offset: u64) -> u64 {
+        let at = self.points.partition_point(|point| point.offset < offset);
+        let Some(before) = at.checked_sub(1).map(|at| self.points[at]) else {
+            return 0;
+        };
+        let next = self.points.get(at).unwrap_or(&self.end);
+        let records = next.offset.saturating_sub(offset);
+        (next.bytes - before.bytes) / (next.offset - before.offset).max(1) * records
+    }
 }
 
 #[derive(Debug)]
@@ -86,6 +97,7 @@ pub(super) struct BacklogMeter {
     /// Older records, as far as they have been read. It ends before `newest` starts.
     older: Option<Tally>,
     step_bytes: u64,
+    widest_step_bytes: u64,
 }
 
 impl BacklogMeter {
@@ -94,7 +106,17 @@ impl BacklogMeter {
             newest: Tally::at(tail),
             older: None,
             step_bytes: limit_bytes / POINTS_IN_LIMIT,
+            widest_step_bytes: limit_bytes / POINTS_IN_LIMIT,
         }
+    }
+
+    /// Keeps what has been measured, unless its points are too far apart for the new limit.
+    pub(super) fn set_limit(&mut self, limit_bytes: u64) {
+        if limit_bytes / POINTS_IN_LIMIT < self.widest_step_bytes / 2 {
+            *self = Self::new(limit_bytes, self.newest.end.offset);
+        }
+        self.step_bytes = limit_bytes / POINTS_IN_LIMIT;
+        self.widest_step_bytes = self.widest_step_bytes.max(self.step_bytes);
     }
 
     /// Starts anew unless the log ends where the count does. A full disk takes records back, and a new leader fetches
@@ -133,11 +155,17 @@ impl BacklogMeter {
     }
 
     /// The bytes from `offset` on that have been measured. That is never too much. If [`Self::unmeasured_from`] is
-    /// empty, it is too little by less than a hundredth of the limit.
+    /// empty, it is too little by at most a 64th of the limit.
     #[inline]
     pub(super) fn at_least_from(&self, offset: u64) -> u64 {
         let older = self.older_around(offset);
         self.newest.at_least_from(offset) + older.map_or(0, |older| older.at_least_from(offset))
+    }
+
+    /// An estimate of what [`Self::at_least_from`] leaves out before its first point.
+    pub(super) fn rest_of_gap(&self, offset: u64) -> u64 {
+        let tally = self.older_around(offset).unwrap_or(&self.newest);
+        tally.rest_of_gap(offset)
     }
 
     /// The records from `offset` on whose sizes are not known.

@@ -16,7 +16,6 @@ mod meter;
 mod tests;
 
 use std::collections::BTreeSet;
-use std::ops::Range;
 use std::sync::Arc;
 
 use meter::BacklogMeter;
@@ -132,13 +131,20 @@ impl Keeper {
             self.removed.clone_from(removed);
             self.hold_everything();
         }
-        if self.limit.as_ref().map(|limit| limit.bytes) != settings.max_backlog_bytes {
-            self.limit = settings.max_backlog_bytes.map(|bytes| Limit {
-                bytes,
-                meter: BacklogMeter::new(bytes, tail),
-                reading: Reading::Idle,
-                read_bytes: 0,
-            });
+        match (&mut self.limit, settings.max_backlog_bytes) {
+            (Some(limit), Some(bytes)) if limit.bytes == bytes => {}
+            (Some(limit), Some(bytes)) => {
+                (limit.bytes, limit.read_bytes) = (bytes, 0);
+                limit.meter.set_limit(bytes);
+            }
+            (limit, bytes) => {
+                *limit = bytes.map(|bytes| Limit {
+                    bytes,
+                    meter: BacklogMeter::new(bytes, tail),
+                    reading: Reading::Idle,
+                    read_bytes: 0,
+                });
+            }
         }
     }
 
@@ -294,7 +300,7 @@ impl Keeper {
             return Admission::Refuse(first);
         }
         let is_awaited = limit.reading == Reading::InFlight && limit.read_bytes < AWAITED_BYTES;
-        if is_awaited && limit.at_most_from(first.offset, stored_from) >= limit.bytes {
+        if is_awaited && limit.estimate_from(first.offset, stored_from) >= limit.bytes {
             Admission::Wait
         } else {
             Admission::Take
@@ -311,7 +317,7 @@ impl Keeper {
             limit.read_bytes = 0;
             return None;
         }
-        let may_be_near = limit.at_most_from(first, stored_from) >= limit.bytes / 2;
+        let may_be_near = limit.estimate_from(first, stored_from) >= limit.bytes / 2;
         if limit.reading != Reading::Idle || (limit.read_bytes >= READ_BYTES && !may_be_near) {
             return None;
         }
@@ -340,7 +346,7 @@ impl Keeper {
     /// measured count with their segments.
     pub fn backlog_bytes(&self, stored_from: impl Fn(u64) -> u64) -> Option<u64> {
         let (limit, first) = self.backlog()?;
-        Some(limit.at_most_from(first.offset, stored_from))
+        Some(limit.estimate_from(first.offset, stored_from))
     }
 
     #[inline]
@@ -351,14 +357,11 @@ impl Keeper {
 }
 
 impl Limit {
-    fn at_most_from(&self, offset: u64, stored_from: impl Fn(u64) -> u64) -> u64 {
-        let measured = self.meter.at_least_from(offset);
-        let Range { start, end } = self.meter.unmeasured_from(offset);
-        if start >= end {
+    fn estimate_from(&self, offset: u64, stored_from: impl Fn(u64) -> u64) -> u64 {
+        let measured = self.meter.at_least_from(offset) + self.meter.rest_of_gap(offset);
+        if self.meter.unmeasured_from(offset).is_empty() {
             return measured;
         }
-        // On the disk, the records of a batch take less than their overhead.
-        let overhead = (end - start) * RECORD_OVERHEAD_BYTES;
-        stored_from(offset).max(measured) + overhead
+        stored_from(offset).max(measured)
     }
 }

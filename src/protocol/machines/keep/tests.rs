@@ -203,6 +203,29 @@ fn a_backlog_far_below_its_limit_is_not_read_to_its_end() {
 }
 
 #[test]
+fn a_change_of_the_limit_reads_again_only_if_it_needs_finer_points() {
+    for (limit, reads_again) in [(2 * LIMIT, false), (LIMIT / 2, false), (LIMIT / 4, true)] {
+        let mut rig = Rig::inheriting(Vec::new());
+        rig.append(&[1000; 2100]);
+        rig.place(&[at("a", 0)]);
+        let mut settings = settings(&["a"]);
+        settings.max_backlog_bytes = Some(limit);
+        rig.keeper
+            .configure(Generation(1), &settings, &names(&[]), 2100);
+        rig.measure();
+        assert_eq!((rig.reads > 0, rig.is_full()), (reads_again, true));
+    }
+}
+
+#[test]
+fn a_few_records_between_two_points_are_reported() {
+    let mut rig = Rig::inheriting(Vec::new());
+    rig.append(&[10; 20]);
+    rig.place(&[at("a", 11)]);
+    assert_eq!(rig.keeper.backlog_bytes(rig.stored()), Some(9 * 26));
+}
+
+#[test]
 fn records_that_were_taken_back_do_not_count() {
     let mut rig = Rig::inheriting(Vec::new());
     rig.append(&[10, 2 << 20]);

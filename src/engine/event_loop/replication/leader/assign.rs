@@ -269,6 +269,7 @@ impl Leader {
                 led.followers = led.assignment.followers.iter().map(follower).collect();
                 led.epoch += 1;
                 led.update_plans(cx, &self.speeds);
+                self.update_queue_start(cx, id);
                 self.carry_out(cx, id);
             }
             Err(refusal) => {

@@ -255,7 +255,7 @@ impl<H: Host> Leading<'_, H> {
     /// Whether a follower lacks records that this broker still shows, and a sweep has yet to settle that.
     pub(crate) fn has_unjudged_start(&self, log: LogRef) -> bool {
         let led = self.leader.shard_of(log);
-        led.is_some_and(|led| led.start_to_judge(self).is_some())
+        led.is_some_and(|led| led.has_unjudged_start(self))
     }
 
     /// How far whoever may lead next is known to hold a log; without followers, its durable tail.

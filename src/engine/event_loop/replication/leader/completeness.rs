@@ -19,10 +19,11 @@ const AGE_MARGIN_US: u64 = 5_000_000;
 impl Leader {
     /// Call it in each sweep.
     pub(super) fn check_starts<H: Host>(&mut self, cx: &mut Context<H>, id: u64) {
+        self.update_queue_start(cx, id);
         let Some(led) = self.shards.get(id) else {
             return;
         };
-        let start = led.start_to_judge(cx);
+        let start = led.machine.as_ref().and_then(|it| it.start_to_judge());
         let Some(start) = start.filter(|_| cx.agreed.latest.policy.is_informed) else {
             return;
         };
@@ -86,18 +87,36 @@ impl Leader {
             Some(false)
         };
         // Without a decision, the next sweep asks again.
-        if let Some(is_allowed) = is_allowed {
-            let now = cx.mono;
-            self.drive(cx, id, |it| it.on_start_judged(start, is_allowed, now));
+        let Some(is_allowed) = is_allowed else {
+            return;
+        };
+        let led = self.shards.get(id).filter(|led| led.has_unjudged_start(cx));
+        if let Some(led) = led.filter(|_| !is_allowed) {
+            tracing::warn!(shard = %led.shard, start, "a follower lacks the first records of a work queue; it is refilled once the other replicas are a majority, and is not handed the shard until then");
+        }
+        let now = cx.mono;
+        self.update_queue_start(cx, id);
+        self.drive(cx, id, |it| it.on_start_judged(start, is_allowed, now));
+    }
+
+    pub(super) fn update_queue_start(&mut self, cx: &Context<impl Host>, id: u64) {
+        if let Some(led) = self.shards.get_mut(id) {
+            let start = led.queue_start(cx);
+            if let Some(machine) = &mut led.machine {
+                machine.set_queue_start(start);
+            }
         }
     }
 }
 
 impl LedShard {
-    pub(super) fn start_to_judge(&self, cx: &Context<impl Host>) -> Option<u64> {
-        let machine = self.machine.as_ref()?;
+    fn queue_start(&self, cx: &Context<impl Host>) -> Option<u64> {
         let is_queue = !cx.queue_settings(&self.shard).keep_for.is_empty();
-        let queue_start = is_queue.then(|| cx.keeper(self.main_log()).map_or(0, Keeper::start));
-        machine.start_to_judge(queue_start)
+        is_queue.then(|| cx.keeper(self.main_log()).map_or(0, Keeper::start))
+    }
+
+    pub(super) fn has_unjudged_start(&self, cx: &Context<impl Host>) -> bool {
+        let queue = self.machine.as_ref().zip(self.queue_start(cx));
+        queue.is_some_and(|(machine, start)| machine.has_unjudged_start(start))
     }
 }

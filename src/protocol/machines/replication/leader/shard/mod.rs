@@ -71,6 +71,8 @@ pub struct ShardLeader<G = MajorityAlone> {
     in_sync: Option<Box<in_sync::InSync>>,
     /// With a catalog file, for a `quorum` cache: the commit offset of its counters.
     counter_quorum: Option<Box<counters::CounterQuorum>>,
+    /// For a work queue: the first record that its groups can ask for.
+    queue_start: Option<u64>,
     /// The report of followers' offsets that `gate` is still storing in the catalog, and the commit offset, if any,
     /// that may take effect once it is stored.
     pending_report: Option<(ReportId, Option<u64>)>,
@@ -137,6 +139,7 @@ impl<G: ReportGate> ShardLeader<G> {
             gate,
             in_sync: None,
             counter_quorum: None,
+            queue_start: None,
             asks_status: false,
             verifying: None,
             dispute: None,

@@ -35,24 +35,44 @@ impl ShippedLog {
 }
 
 impl<G: ReportGate> ShardLeader<G> {
-    /// The lowest follower base above the leader's that has yet to be checked. The driver must decide whether a replica
-    /// may lack the records below it, and pass its answer to [`Self::on_start_judged`].
-    ///
-    /// For a work queue, `queue_start` is the first record that its groups can ask for. It replaces the earlier
-    /// answers, because they may date from before the stream had such groups.
-    pub fn start_to_judge(&self, queue_start: Option<u64>) -> Option<u64> {
+    /// Says that the stream is a work queue whose groups can ask for the records from `start` on, or that it is none. A
+    /// follower that lacks such a record is not handed the shard.
+    pub fn set_queue_start(&mut self, start: Option<u64>) {
+        self.queue_start = start;
+    }
+
+    /// A follower's base above the leader's. The driver must decide whether a replica may lack the records below it, and
+    /// pass its answer to [`Self::on_start_judged`]. For a work queue the question returns until the follower has all that
+    /// the groups can ask for.
+    pub fn start_to_judge(&self) -> Option<u64> {
         let main = self.logs.first().filter(|_| self.is_open())?;
-        let starts = main
+        let late = main
             .cursors
             .iter()
             .enumerate()
             .filter_map(|(place, cursor)| {
-                let exchange = &cursor.exchange;
-                let start =
-                    main.late_start(cursor, queue_start.unwrap_or(exchange.allowed_start))?;
-                (start > exchange.tolerated_start || self.can_spare(place)).then_some(start)
+                let allowed = self.queue_start.unwrap_or(cursor.exchange.allowed_start);
+                let start = main.late_start(cursor, allowed)?;
+                let is_tolerated =
+                    start <= cursor.exchange.tolerated_start && !self.can_spare(place);
+                (!is_tolerated || self.queue_start.is_some()).then_some((is_tolerated, start))
             });
-        starts.min()
+        late.min().map(|(_, start)| start)
+    }
+
+    /// Whether a follower lacks records from `queue_start` on, and has had no verdict yet.
+    pub fn has_unjudged_start(&self, queue_start: u64) -> bool {
+        let main = &self.logs[0];
+        main.cursors.iter().any(|cursor| {
+            let judged = queue_start.max(cursor.exchange.tolerated_start);
+            main.late_start(cursor, judged).is_some()
+        })
+    }
+
+    pub(super) fn lacks_kept_records(&self, place: usize) -> bool {
+        let main = &self.logs[0];
+        let late_start = |start| main.late_start(&main.cursors[place], start);
+        self.queue_start.and_then(late_start).is_some()
     }
 
     /// Takes the driver's decision on whether a replica may lack the records below `start`. If not, followers that start
@@ -145,6 +165,8 @@ impl<G: ReportGate> ShardLeader<G> {
         // cancel out.
         let holders = cursors.iter().filter(|it| it.counted() >= needed).count();
         let is_empty = cursors[place].exchange.status().map(|it| it.base) == position;
-        needed.is_some() && (is_empty || holders >= self.mark.majority())
+        // Without `quorum` no majority was promised, but a work queue has promised its jobs.
+        let needs_no_majority = !self.spec.is_quorum && self.queue_start.is_some();
+        needed.is_some() && (is_empty || needs_no_majority || holders >= self.mark.majority())
     }
 }

@@ -24,7 +24,7 @@ pub(super) struct Rig {
 
 impl Rig {
     /// The leader holds 100 records, and its followers' logs end at `tails`.
-    fn with(tails: &[u64], is_quorum: bool, change: impl Fn(&mut InSyncSpec)) -> Self {
+    pub(super) fn with(tails: &[u64], is_quorum: bool, change: impl Fn(&mut InSyncSpec)) -> Self {
         Self::with_spec(100, tails, spec(tails.len(), is_quorum), change)
     }
 
@@ -90,7 +90,7 @@ impl Rig {
         }
     }
 
-    fn open(mut self) -> Self {
+    pub(super) fn open(mut self) -> Self {
         self.serve_all();
         self.store();
         self.serve_all();

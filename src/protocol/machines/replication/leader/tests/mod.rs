@@ -9,6 +9,7 @@ mod rebuild;
 mod reports;
 mod scenarios;
 mod shipping;
+mod starts;
 mod streaming;
 mod verifying;
 

@@ -36,6 +36,8 @@ pub(super) struct HandOver {
     until: MonoTime,
     /// The shard is a cache that takes long to load.
     needs_load: bool,
+    /// The successor lacks records that a work queue keeps.
+    is_barred: bool,
     /// When a stop has no more time for loads.
     loads_until: Option<MonoTime>,
     load: Option<Load>,
@@ -74,6 +76,7 @@ impl InSync {
         let is_ready = self.pending.is_none()
             && !self.is_catalog_away
             && !self.is_short
+            && !self.hand_over.is_barred
             && successor.is_named
             && successor.progress.is_near
             && !successor.facts.is_unreachable;
@@ -146,6 +149,11 @@ impl InSync {
 }
 
 impl<G: ReportGate> ShardLeader<G> {
+    pub(super) fn check_successor(&self, set: &mut InSync) {
+        let successor = set.followers.iter().position(|it| it.facts.is_successor);
+        set.hand_over.is_barred = successor.is_some_and(|place| self.lacks_kept_records(place));
+    }
+
     fn hand_over_step(&self) -> Step {
         self.in_sync
             .as_ref()

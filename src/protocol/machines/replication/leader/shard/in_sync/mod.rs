@@ -227,6 +227,7 @@ impl<G: ReportGate> ShardLeader<G> {
         if is_leading {
             self.track_progress(&mut set, now, heard_at);
             self.review_backpressure(&mut set, now);
+            self.check_successor(&mut set);
             set.review_hand_over(self.is_open(), now);
         }
         if is_leading && (self.is_open() || self.may_report_first(&mut set, now)) {
