@@ -227,7 +227,7 @@ impl<H: Host> EventLoop<H> {
         self.cx.log_trims();
         self.cx.prune_answers();
         self.cx.writes.admission.housekeep();
-        self.follower.housekeep(&self.cx);
+        self.follower.housekeep(&mut self.cx);
         self.housekeep_repairs();
         self.delete_unassigned();
         self.forget_removed();

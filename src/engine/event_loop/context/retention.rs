@@ -5,7 +5,7 @@
 //!
 //! Invariant INV-10: the leader of a `Quorum` stream raises its bound to the commit offset, and a follower to the base
 //! that its leader has told it. So a follower deletes only what both its leader and its own limits have let go. The
-//! follower of a work queue goes by its leader alone (`logs/trim.rs`).
+//! follower of a work queue goes by its leader alone (`replication/follower`).
 //!
 //! A leader of an older release tells no base. Its follower goes up to what matches the leader's log, but only if the
 //! two are a majority: a leader chosen from the others may rewrite those offsets, and a replica that starts above them

@@ -122,29 +122,10 @@ impl Indexed {
     }
 }
 
-/// Lets the follower of a work queue delete all that its leader has. Its own retention would go by its own segments, and
-/// leave it records that a seek could be promised but that the other replicas lack.
-fn follow_queue_start(cx: &mut Leading<impl Host>, log: LogRef) {
-    // Only a leader's base is a follower's bound, unless the leader is of an older release.
-    let below = cx.storage.retention(log).below;
-    if below <= cx.storage.base(log) || cx.agreed.latest.policy.has_older() {
-        return;
-    }
-    let route = cx.shard_of(log).and_then(|shard| cx.routes.shard(shard));
-    let is_followed_queue = route.is_some_and(|route| {
-        route.is_follower && !cx.queue_settings(&route.shard_id).keep_for.is_empty()
-    });
-    if is_followed_queue && below <= cx.storage.durable_tail(log) {
-        // If refused, the next sweep repeats it.
-        let _ = cx.write_event(log, ControlEvent::Base(below), Writer::Floor);
-    }
-}
-
 impl Logs {
     /// Deletes the records below floors, on leaders and followers. Call it for every log in each sweep.
     pub(super) fn delete_trimmed(&mut self, cx: &mut Leading<impl Host>, logs: &[LogRef]) {
         for &log in logs {
-            follow_queue_start(cx, log);
             if !cx.is_trim_pending(log) {
                 continue;
             }

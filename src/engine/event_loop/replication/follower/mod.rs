@@ -13,6 +13,7 @@ mod shared;
 
 use std::sync::Arc;
 
+use felix_uring_protocol::catalog::queue::has_queues;
 use felix_uring_protocol::catalog::{NameMap, RouteTable};
 use felix_uring_protocol::ids::{Generation, ShardId};
 use felix_uring_protocol::machines::MonoTime;
@@ -316,8 +317,13 @@ impl Follower {
         cx.metrics.follower_logs.set(self.by_key.len() as u64);
     }
 
-    /// A leader may have turned out to be of an older release, or have been upgraded.
-    pub(crate) fn housekeep(&mut self, cx: &Context<impl Host>) {
+    pub(crate) fn housekeep(&mut self, cx: &mut Context<impl Host>) {
+        if has_queues(cx.routes.catalog()) {
+            for replica in self.by_key.values().filter_map(|id| self.replicas.get(*id)) {
+                replica.trim_with_leader(cx);
+            }
+        }
+        // A leader may have turned out to be of an older release, or have been upgraded.
         let policy = &cx.agreed.latest.policy;
         let before = std::mem::replace(&mut self.policy, Arc::clone(policy));
         if !Arc::ptr_eq(&before, policy) && (before.has_older() || policy.has_older()) {
@@ -453,6 +459,21 @@ impl Replica {
         }
         if self.bound.replace(bound) != Some(bound) {
             cx.storage.set_retention_bound(log, bound);
+        }
+    }
+
+    /// Lets the replica of a work queue delete all that its leader has. Its own retention would go by its own segments,
+    /// and leave it records that a seek could be promised but that the other replicas lack.
+    fn trim_with_leader(&self, cx: &mut Context<impl Host>) {
+        let is_followed = self.key.log == ReplicaLog::Stream && !self.is_closing;
+        let Some(log) = self.log.filter(|_| is_followed) else {
+            return;
+        };
+        let below = self.machine.released_below();
+        let is_due = cx.storage.base(log) < below && below <= cx.storage.durable_tail(log);
+        if is_due && !cx.queue_settings(&self.key.shard).keep_for.is_empty() {
+            // If refused, the next round repeats it.
+            let _ = cx.write_event(log, ControlEvent::Base(below), Writer::Floor);
         }
     }
 
