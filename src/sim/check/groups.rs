@@ -222,8 +222,9 @@ impl Judge {
         let may_be_replay = group.repairs.may_be_replayed(offset);
         let redriven = group.redriven.get(&offset).copied().unwrap_or(0);
         let (attempts, counts_every_delivery) = self.queues.attempts(at.shard);
+        let may_be_reset = may_be_replay || (redriven > 0 && group.repairs.has_sought());
         let is_told_too_often =
-            counts_every_delivery && !may_be_replay && told > attempts * (1 + redriven);
+            counts_every_delivery && !may_be_reset && told > attempts * (1 + redriven);
         if is_told_too_often || record.attempts > attempts {
             let seen = format!(
                 "{owner:?} {at:?} hands out {offset} {told} times, attempts {}",

@@ -7,6 +7,7 @@ use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::machines::group::members::WatchedGroup;
 use felix_uring_protocol::machines::group::queue::QueueGroup;
 use felix_uring_protocol::machines::group::stored::GroupLogs;
+use felix_uring_protocol::machines::group::{GroupOp, GroupRefusal, SeekTo};
 use felix_uring_protocol::machines::keep::{Admission, Cause, Keeper, Unfinished};
 use storage_uring::LogRef;
 
@@ -30,23 +31,39 @@ pub(super) fn on_group_write(cx: &mut Context<impl Host>, shard: &ShardId) {
     }
 }
 
-/// Holds the whole log for a group that is about to be moved or deleted. Returns false while the request could be
-/// given records that a follower lacks, or that a trim in flight is about to delete.
+/// Holds the whole log for a group that `op` is about to move or delete. Refuses while the group could be given records
+/// that a follower lacks, or that a trim in flight is about to delete.
 pub(super) fn hold_for_rewind(
     cx: &mut Leading<impl Host>,
     log: LogRef,
     (shard, group): &GroupKey,
-) -> bool {
+    op: &GroupOp,
+) -> Result<(), GroupRefusal> {
     if !cx.queue_settings(shard).keep_for.contains(&**group) {
-        return true;
+        return Ok(());
     }
-    if cx.has_unjudged_start(log) {
-        return false;
+    let target = match op {
+        // A member that starts a new group must not depend on the followers.
+        GroupOp::Seek { if_new: true, .. } => u64::MAX,
+        GroupOp::Seek {
+            to: SeekTo::Offset(offset),
+            ..
+        } => *offset,
+        GroupOp::Seek {
+            to: SeekTo::Latest, ..
+        } => u64::MAX,
+        _ => 0,
+    };
+    if cx.follower_lacks(log, target) {
+        return Err(GroupRefusal::NotReplicated);
     }
     cx.drive_keeper(log, Keeper::hold_everything);
     let highest_hold = cx.keeper(log).map_or(0, Keeper::highest_hold);
     let trimmed_below = cx.storage.retention_due(log).min(highest_hold);
-    trimmed_below <= cx.storage.base(log) || cx.storage.is_settled(log)
+    if trimmed_below > cx.storage.base(log) && !cx.storage.is_settled(log) {
+        return Err(GroupRefusal::Busy);
+    }
+    Ok(())
 }
 
 impl Groups {

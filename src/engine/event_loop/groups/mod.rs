@@ -207,8 +207,8 @@ impl Groups {
             return cx.reply(ticket, Err(Failure::Full(Limit::GroupRecords)));
         }
         if let GroupTask::Op(op @ (GroupOp::Seek { .. } | GroupOp::Delete)) = &task {
-            if !keep::hold_for_rewind(cx, log, &key) {
-                return cx.reply(ticket, Ok(Response::Group(Err(GroupRefusal::Busy))));
+            if let Err(refusal) = keep::hold_for_rewind(cx, log, &key, op) {
+                return cx.reply(ticket, Ok(Response::Group(Err(refusal))));
             }
             if *op == GroupOp::Delete {
                 self.prepare_deletion(cx, &key, log);

@@ -271,6 +271,8 @@ pub enum GroupRefusal {
     OutOfRange,
     #[error("an earlier change is still being written")]
     Busy,
+    #[error("a follower lacks those records")]
+    NotReplicated,
     #[error("too many records of the group are unsettled")]
     UnsettledFull,
     #[error("the dead letter list is full")]

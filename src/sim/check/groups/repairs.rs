@@ -32,6 +32,11 @@ impl Repairs {
         self.was_deleted = true;
     }
 
+    /// Every seek also resets the attempts of redriven records, wherever they lie.
+    pub(super) fn has_sought(&self) -> bool {
+        self.lowest_target.is_some()
+    }
+
     /// Whether the group may return to this offset after finishing it.
     pub(super) fn may_be_replayed(&self, offset: u64) -> bool {
         self.lowest_target.is_some_and(|lowest| lowest <= offset)

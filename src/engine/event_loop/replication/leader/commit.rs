@@ -252,10 +252,12 @@ impl<H: Host> Leading<'_, H> {
         committed.unwrap_or(0)
     }
 
-    /// Whether a follower lacks records that this broker still shows, and a sweep has yet to settle that.
-    pub(crate) fn has_unjudged_start(&self, log: LogRef) -> bool {
+    /// Whether a follower is known to lack one of the records from `offset` on that this broker shows.
+    pub(crate) fn follower_lacks(&self, log: LogRef, offset: u64) -> bool {
         let led = self.leader.shard_of(log);
-        led.is_some_and(|led| led.has_unjudged_start(self))
+        let machine = led.and_then(|led| led.machine.as_ref());
+        let offset = offset.max(self.oldest(log));
+        machine.is_some_and(|machine| machine.latest_start_above(offset).is_some())
     }
 
     /// How far whoever may lead next is known to hold a log; without followers, its durable tail.

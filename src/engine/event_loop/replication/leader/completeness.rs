@@ -115,7 +115,7 @@ impl LedShard {
         is_queue.then(|| cx.keeper(self.main_log()).map_or(0, Keeper::start))
     }
 
-    pub(super) fn has_unjudged_start(&self, cx: &Context<impl Host>) -> bool {
+    fn has_unjudged_start(&self, cx: &Context<impl Host>) -> bool {
         let queue = self.machine.as_ref().zip(self.queue_start(cx));
         queue.is_some_and(|(machine, start)| machine.has_unjudged_start(start))
     }

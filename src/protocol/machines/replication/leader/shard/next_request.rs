@@ -1,8 +1,10 @@
 //! Chooses the next request for a follower among the logs of a shard.
 
+use super::ShippedLog;
 use super::{FollowerIdx, ReportGate, ShardLeader};
 use crate::machines::MonoTime;
 use crate::machines::replication::leader::cursor::{Cursor, LogView, Want};
+use crate::machines::replication::leader::halt::HaltReason;
 use crate::machines::replication::leader::opening::OpeningPhase;
 use crate::machines::replication::types::is_a_state;
 use crate::wire::internal::ReplicaLog;
@@ -77,6 +79,7 @@ impl<G: ReportGate> ShardLeader<G> {
                 Want::Fetch { from } if at == 0 && self.is_open() && cursor.is_started => {
                     from < self.sendable_end(usize::from(follower.0))
                 }
+                Want::Fetch { from } if self.would_orphan_positions(at, follower, from) => false,
                 Want::Fetch { .. } => {
                     (self.opening.is_open() || cursor.probe_refused || !cursor.is_started)
                         && self.is_in_turn(at, follower)
@@ -116,7 +119,25 @@ impl<G: ReportGate> ShardLeader<G> {
         }
         let letters = self.letters_of(follower);
         let is_halted = letters.is_some_and(|(_, letters)| letters.halted().is_some());
-        self.is_in_turn(at, follower) && !is_halted
+        let letters_wait = (0..self.logs.len()).any(|log| {
+            let held = self.logs[log].cursors[usize::from(follower.0)].position();
+            held.is_some_and(|held| self.would_orphan_positions(log, follower, held))
+        });
+        (self.is_in_turn(at, follower) || letters_wait) && !is_halted
+    }
+
+    /// Whether records of log `at` from the offset `from` on would replace dead letters of an earlier leader, while the
+    /// follower still has group positions that may lie past those. The positions must be discarded first.
+    fn would_orphan_positions(&self, at: usize, follower: FollowerIdx, from: u64) -> bool {
+        let place = usize::from(follower.0);
+        let awaits_rebuild = |shipped: &ShippedLog| {
+            shipped.log == ReplicaLog::GroupCursors
+                && shipped.cursors[place].halted() == Some(HaltReason::NeedsBootstrap)
+        };
+        self.logs[at].log == ReplicaLog::GroupDeadLetters
+            && from >= self.logs[at].began
+            && self.has_surplus(at, place)
+            && self.logs.iter().any(awaits_rebuild)
     }
 
     /// The synced tail of the leader's dead-letter log, and the follower's progress in that log.

@@ -57,7 +57,24 @@ impl<G: ReportGate> ShardLeader<G> {
                     start <= cursor.exchange.tolerated_start && !self.can_spare(place);
                 (!is_tolerated || self.queue_start.is_some()).then_some((is_tolerated, start))
             });
-        late.min().map(|(_, start)| start)
+        // What a halted or unreachable follower lacks can still be hidden from the groups.
+        let of_absent = self
+            .queue_start
+            .and_then(|start| self.latest_start_above(start));
+        late.min().map(|(_, start)| start).or(of_absent)
+    }
+
+    /// The highest base that a follower has last reported, if it lies above `offset` and the leader's base.
+    pub fn latest_start_above(&self, offset: u64) -> Option<u64> {
+        let main = &self.logs[0];
+        let statuses = main
+            .cursors
+            .iter()
+            .filter_map(|cursor| cursor.exchange.status());
+        let starts = statuses.map(|status| status.base);
+        starts
+            .filter(|start| *start > offset.max(main.base) && *start <= main.synced)
+            .max()
     }
 
     /// Whether a follower lacks records from `queue_start` on, and has had no verdict yet.

@@ -22,7 +22,9 @@ fn a_follower_that_cannot_be_refilled_is_handed_the_shard_only_once_those_jobs_a
     rig.pass(1000);
     let leader = &mut rig.lead.leader;
     assert!(leader.takes_requests() && leader.halted().count() == 0);
-    assert!(!leader.has_unjudged_start(0), "seeks do not wait forever");
+    assert!(!leader.has_unjudged_start(0));
+    let lacked = [39, 40].map(|offset| leader.latest_start_above(offset));
+    assert_eq!(lacked, [Some(40), None]);
     assert_eq!(leader.start_to_judge(), Some(40));
 
     leader.set_queue_start(Some(40));
