@@ -212,7 +212,7 @@ impl<G: ReportGate> ShardLeader<G> {
         }
         let may_rebuild = want == Want::Rebuild
             && self.can_refill(at, usize::from(follower.0), now)
-            && self.may_be_filled(at, follower)
+            && self.may_be_filled(at, follower, now)
             && self.may_discard(at, usize::from(follower.0));
         // I29: a follower that a stored report allows to be promoted must not discard its replica.
         let is_unnamed = want != Want::Rebuild || self.gate.is_unnamed(usize::from(follower.0));

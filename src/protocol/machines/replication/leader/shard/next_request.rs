@@ -113,15 +113,18 @@ impl<G: ReportGate> ShardLeader<G> {
     /// Whether the follower's replica of log `at` could be refilled at once if a rebuild discarded it. Group positions
     /// are shipped only after dead letters, so their log must not take a rebuild slot that a lagging or halted
     /// dead-letter log may need. A halted one needs a rebuild before its next append, even if it lacks no record now.
-    pub(super) fn may_be_filled(&self, at: usize, follower: FollowerIdx) -> bool {
+    pub(super) fn may_be_filled(&self, at: usize, follower: FollowerIdx, now: MonoTime) -> bool {
         if self.logs[at].log != ReplicaLog::GroupCursors {
             return true;
         }
         let letters = self.letters_of(follower);
         let is_halted = letters.is_some_and(|(_, letters)| letters.halted().is_some());
+        // Dead letters that wait for this very rebuild must not hold it up.
         let letters_wait = (0..self.logs.len()).any(|log| {
-            let held = self.logs[log].cursors[usize::from(follower.0)].position();
-            held.is_some_and(|held| self.would_orphan_positions(log, follower, held))
+            let cursor = &self.logs[log].cursors[usize::from(follower.0)];
+            let want = cursor.want(&self.view(log), &self.spec.limits, now);
+            cursor.in_flight() == 0
+                && matches!(want, Want::Fetch { from } if self.would_orphan_positions(log, follower, from))
         });
         (self.is_in_turn(at, follower) || letters_wait) && !is_halted
     }
