@@ -32,15 +32,17 @@
 
 #![warn(missing_docs, unreachable_pub)]
 
-mod compat;
-
 #[doc(inline)]
 pub use felix_uring_protocol::{auth, ids, limits, units, version, wire};
 #[doc(inline)]
 pub use felix_uring_server::tls;
 
 #[doc(hidden)]
-pub use compat::*;
+pub mod cli {
+    //! The commands, for a program that embeds them.
+
+    pub use felix_uring_cli::{Cli, CommandError, Exit, run};
+}
 
 pub mod catalog {
     //! The cluster's metadata: nodes, tenants, streams, caches, and each shard's leader and replicas.
@@ -65,17 +67,6 @@ pub mod catalog {
         Consistency, DraftAssignment, DraftKey, DraftNode, DraftSharded, DraftTenant, Faults,
         HostPort, HostPortError, JwksError, Located, NameMap, NodeIdx, NodeInfo, RouteTable,
         Section, ShardRoute, ShardedSpec, StreamRetention, StreamRoute, Tenant, TenantKey,
-        check_accepted, check_transition, nearest, parse_catalog, parse_jwks, rank_nodes,
+        check_accepted, check_transition, core_of, nearest, parse_catalog, parse_jwks, rank_nodes,
     };
-
-    use crate::ids::{CoreId, ShardId};
-
-    /// The core of `shard` on brokers up to 0.2.0, which chose it by the hash of its name.
-    #[deprecated(
-        since = "0.4.0",
-        note = "brokers no longer place shards so; use `RouteTable::shard` and `ShardRoute::core`"
-    )]
-    pub fn core_of(shard: &ShardId, cores: u16) -> CoreId {
-        felix_uring_protocol::catalog::core_of(shard, cores)
-    }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use felix_uring_cli::{CommandError, Exit};
-use felix_uring_server::cluster::{Cluster, ShardedSpec};
+use felix_uring_server::local_cluster::{Cluster, ShardedSpec};
 use serde::Serialize;
 
 use crate::cpu::{plan_cpus, process_cpu_seconds_of, resident_bytes_of, usable_cpus};
@@ -151,7 +151,7 @@ fn measure(args: &IdleArgs, dir: &WorkDir) -> Result<IdleReport> {
     })
 }
 
-fn account(node: &felix_uring_server::cluster::BrokerNode) -> Result<BrokerIdle> {
+fn account(node: &felix_uring_server::local_cluster::BrokerNode) -> Result<BrokerIdle> {
     let pid = node.pid().context("a broker has ended")?;
     let metrics = node.metrics()?;
     let sum = |name| metric(&metrics, name) as u64;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use felix_uring_cli::{CommandError, Exit};
-use felix_uring_server::cluster::Cluster;
+use felix_uring_server::local_cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
 use crate::client::{LoadSpec, Progress, run_load};

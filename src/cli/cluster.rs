@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use felix_uring_protocol::units::time_flag;
 use felix_uring_server::admin::health::items;
-use felix_uring_server::cluster::{
+use felix_uring_server::local_cluster::{
     BrokerProgram, CACHE, Cluster, ClusterError, ClusterSpec, EtcdSpec, NAMESPACE, NodeExit,
     PkiError, STREAM, ShardedSpec, TENANT, data_permissions,
 };

@@ -22,7 +22,6 @@ mod generate;
 mod log;
 mod logging;
 mod manage;
-mod old_modules;
 mod owner;
 mod private;
 mod remote;

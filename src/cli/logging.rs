@@ -6,7 +6,6 @@ use felix_uring_server::config::{Config, ServeArgs};
 use tracing_subscriber::filter::EnvFilter;
 
 use super::exit::CommandError;
-use super::old_modules;
 
 /// The form of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -74,7 +73,6 @@ impl LogArgs {
                 self.filter
             ))
         })?;
-        let filter = old_modules::directives(&self.filter).fold(filter, EnvFilter::add_directive);
         // quinn-udp announces that it halts segmentation offload, a decision that is not its to take here.
         let filter = match "quinn_udp=off".parse() {
             Ok(quiet) if !self.filter.contains("quinn_udp") => filter.add_directive(quiet),

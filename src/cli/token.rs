@@ -9,7 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use clap::{Args, Subcommand};
 use felix_uring_protocol::auth::{AuthError, MintError, MintRequest, SigningKey, mint};
 use felix_uring_protocol::ids::TenantId;
-use felix_uring_server::cluster::data_permissions;
+use felix_uring_server::local_cluster::data_permissions;
 use serde_json::json;
 
 use super::exit::{CommandError, Exit, output_error};

@@ -8,8 +8,6 @@
 #[doc(hidden)]
 pub mod admin;
 #[doc(hidden)]
-pub mod cluster;
-#[doc(hidden)]
 pub mod config;
 #[doc(hidden)]
 pub mod deployment;
@@ -23,6 +21,8 @@ pub mod host;
 pub mod key_fetch;
 #[doc(hidden)]
 pub mod lifecycle;
+#[doc(hidden)]
+pub mod local_cluster;
 #[doc(hidden)]
 pub mod logging;
 #[doc(hidden)]

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use felix_uring::cluster::{BrokerProgram, Cluster, ClusterSpec, NodeExit};
+use felix_uring_server::local_cluster::{BrokerProgram, Cluster, ClusterSpec, NodeExit};
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_felix-uring");

@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::{CommandFactory, Parser};
-use felix_uring::cli::{Cli, Exit};
-use felix_uring::{config, metrics};
+use felix_uring_cli::{Cli, Exit};
+use felix_uring_engine::metrics;
+use felix_uring_server::config;
 
 const MARK: &str =
     "<!-- generated from the code: UPDATE_DOCS=1 cargo test --test commands cli_docs -->\n";
@@ -87,7 +88,7 @@ fn metrics_the_manual_speaks_of_exist() {
 
 #[test]
 fn alerts_and_dashboard_use_metrics_that_exist() {
-    use felix_uring::admin::{AdminServer, NodeInfo, SharedState, get};
+    use felix_uring_server::admin::{AdminServer, NodeInfo, SharedState, get};
     let state = SharedState::new(NodeInfo::default(), metrics::MetricsHub::with_cores(1));
     let server = AdminServer::start(([127, 0, 0, 1], 0).into(), state).unwrap();
     let served = get(

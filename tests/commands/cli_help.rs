@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output};
 
-use felix_uring::config::SETTINGS;
+use felix_uring_server::config::SETTINGS;
 
 pub fn felix(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_felix-uring"))

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use felix_uring::driver::quic::probe::{ProbeIdentity, client_tls};
-use felix_uring::driver::quic::{
+use felix_uring_server::quic::probe::{ProbeIdentity, client_tls};
+use felix_uring_server::quic::{
     ConnId, EndpointSpec, Pump, PumpConfig, PumpCounters, PumpEvent, SPIN_BUDGET, SendCounters,
     ServerSetup, ServerTls, SharedKeys, StreamId, TransportSettings, UdpIo, bind_reuseport,
     client_config,

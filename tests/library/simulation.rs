@@ -5,9 +5,9 @@
 use std::io::Write;
 use std::process::Command;
 
-use felix_uring::sim::check::readings::ReadingCounts;
-use felix_uring::sim::seeds::kept_seeds;
-use felix_uring::sim::{keep_panics_for_reports, run_scenario, run_seed};
+use felix_uring_sim::check::readings::ReadingCounts;
+use felix_uring_sim::seeds::kept_seeds;
+use felix_uring_sim::{keep_panics_for_reports, run_scenario, run_seed};
 use serde_json::Value;
 
 const SEEDS: u64 = 100;

@@ -2,9 +2,9 @@
 
 mod keeping;
 
-use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
+use felix_uring_server::local_cluster::ShardedSpec;
 use serde_json::Value;
 
 use crate::etcd::harness::{self, STREAMS};
@@ -56,7 +56,7 @@ fn base(brokers: &Brokers, node: usize, stream: &str) -> u64 {
     let path = format!("/shards/stream/t1/default/{stream}/0");
     let mut answer = None;
     eventually(&path, || {
-        let body = felix_uring::admin::get(admin, &path, PATIENCE)
+        let body = felix_uring_server::admin::get(admin, &path, PATIENCE)
             .unwrap()
             .body;
         answer = body.parse::<Value>().ok();
@@ -368,7 +368,8 @@ async fn a_follower_of_an_emptied_queue_catches_up_under_a_new_leader() {
     brokers.start_node(2);
     let admin = brokers.cluster.node(2).admin_addr();
     eventually("the follower has caught up", || {
-        felix_uring::admin::get(admin, "/caught-up", PATIENCE).is_ok_and(|page| page.status == 200)
+        felix_uring_server::admin::get(admin, "/caught-up", PATIENCE)
+            .is_ok_and(|page| page.status == 200)
     });
 }
 

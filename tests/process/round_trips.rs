@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::sync::Arc;
 
-use felix_uring::cluster::ShardedSpec;
+use felix_uring_server::local_cluster::ShardedSpec;
 use serde_json::{Value, json};
 
 use crate::backup::peer_settings;

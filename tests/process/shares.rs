@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use felix_uring::cluster::{CACHE, ShardedSpec, TENANT};
 use felix_uring::wire::client::PublishOutcome;
 use felix_uring::wire::client::messages::StartAt;
+use felix_uring_server::local_cluster::{CACHE, ShardedSpec, TENANT};
 use serde_json::{Value, json};
 
 use crate::support::brokers::{Brokers, FIRST};

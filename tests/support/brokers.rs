@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use felix_uring::auth::{MintRequest, mint};
-use felix_uring::cluster::{
+use felix_uring_server::local_cluster::{
     BrokerProgram, Cluster, ClusterSpec, KEY_ID, NodeExit, ShardedSpec, TENANT,
     open_or_create_signing_key,
 };

@@ -2,11 +2,11 @@
 //! cache value, the request's key.
 
 use bytes::Bytes;
-use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::wire::client::messages::{
     CacheDelete, CacheGet, CachePut, CounterAdd, CounterGet,
 };
 use felix_uring::wire::client::{Answer, Blob, RetryClass, encode_message};
+use felix_uring_server::local_cluster::{NAMESPACE, TENANT};
 
 use super::brokers::Brokers;
 use super::client::{Client, Stream};

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::tls::CLIENT_ALPN;
 use felix_uring::wire::client::messages::{Auth, StartAt, Subscribe};
 use felix_uring::wire::client::{
     AckGranularity, AckRequest, Answer, Blob, FrameReader, Payloads, PublishAck, PublishBatch,
     PublishOutcome, ReadEvent, ReadLimits, Refusal, RetryClass, ToClient, encode_message,
 };
+use felix_uring_server::local_cluster::{NAMESPACE, TENANT};
 use serde_json::Value;
 
 use super::brokers::Brokers;

@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::ids::{CorrelationId, Generation};
 use felix_uring::tls::INTERNAL_ALPN;
 use felix_uring::wire::internal::{
@@ -11,6 +10,7 @@ use felix_uring::wire::internal::{
     Payloads, ReadEvent, ShardRef, Text, decode_body, encode,
 };
 use felix_uring_protocol::wire::internal::{Extension, ExtensionKind};
+use felix_uring_server::local_cluster::{NAMESPACE, TENANT};
 
 use super::brokers::Brokers;
 use super::transport::{Dial, Identity, dial};

@@ -1,6 +1,5 @@
 //! A test client that acts as a member of a consumer group. It opens a QUIC stream for each request.
 
-use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::wire::client::messages::{
     GroupAck, GroupDeadLetter, GroupDeadLetters, GroupDelete, GroupDescribe, GroupDiscard,
     GroupExtend, GroupInfo, GroupNack, GroupPoll, GroupRecord, GroupRedrive, GroupSeek, Message,
@@ -8,6 +7,7 @@ use felix_uring::wire::client::messages::{
 };
 use felix_uring::wire::client::{Answer, RetryClass, encode_message};
 use felix_uring_protocol::wire::client::later::{self, GroupSkip};
+use felix_uring_server::local_cluster::{NAMESPACE, TENANT};
 
 use super::brokers::Brokers;
 use super::client::{Client, Stream};

@@ -20,7 +20,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsRawFd;
 use std::process::{Command, Stdio};
 
-use felix_uring::cluster::{ChildProcess, ChildSpec, NodeSite};
+use felix_uring_server::local_cluster::{ChildProcess, ChildSpec, NodeSite};
 
 const HUB: u8 = 254;
 

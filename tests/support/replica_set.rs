@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use felix_uring::cluster::{NAMESPACE, ShardedSpec, TENANT};
 use felix_uring::wire::client::messages::StartAt;
+use felix_uring_server::local_cluster::{NAMESPACE, ShardedSpec, TENANT};
 use serde_json::Value;
 use storage_uring::offline::{OfflineLog, Reader};
 use storage_uring::{LogKind, LogName};

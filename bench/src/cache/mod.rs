@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use felix_uring_cli::{CommandError, Exit};
 use felix_uring_protocol::wire::client::messages::OwnedKind;
-use felix_uring_server::cluster::{Cluster, ShardedSpec};
+use felix_uring_server::local_cluster::{Cluster, ShardedSpec};
 
 use crate::client::{ReadPlan, Target};
 use crate::cpu::{CpuPlan, plan_cpus, resident_bytes, thread_cpu_seconds, usable_cpus};

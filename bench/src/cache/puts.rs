@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
-use felix_uring_server::cluster::Cluster;
+use felix_uring_server::local_cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
 use super::args::CacheArgs;

@@ -12,7 +12,7 @@ use felix_uring_protocol::wire::client::messages::{
     Answer, CacheDelete, CacheGet, CachePut, CacheWatch, CounterAdd, CounterGet, Message,
 };
 use felix_uring_protocol::wire::client::{Blob, Features, ToClient, encode_message};
-use felix_uring_server::cluster::Cluster;
+use felix_uring_server::local_cluster::Cluster;
 
 use crate::client::{ReadPlan, refusal_text};
 

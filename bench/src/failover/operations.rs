@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use felix_uring_protocol::wire::client::Features;
 use felix_uring_protocol::wire::client::messages::{Answer, CacheCondition};
-use felix_uring_server::cluster::{Cluster, NAMESPACE, ShardedSpec, TENANT};
+use felix_uring_server::local_cluster::{Cluster, NAMESPACE, ShardedSpec, TENANT};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use felix_uring_protocol::wire::client::messages::OwnedKind;
 use felix_uring_protocol::wire::routing::{Routing, shard_for_key};
-use felix_uring_server::cluster::{
+use felix_uring_server::local_cluster::{
     BrokerNode, BrokerProgram, Cluster, ClusterSpec, EtcdSpec, NAMESPACE, ShardedSpec, TENANT,
 };
 

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use felix_uring_server::cluster::Cluster;
+use felix_uring_server::local_cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
 /// Long enough for a broker to update its metrics, which it does once a second.

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use felix_uring_server::cluster::Cluster;
+use felix_uring_server::local_cluster::Cluster;
 use serde::Serialize;
 
 use super::args::ForwardArgs;

@@ -17,7 +17,7 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use felix_uring_cli::{CommandError, Exit};
 use felix_uring_protocol::wire::client::messages::OwnedKind;
-use felix_uring_server::cluster::{BrokerProgram, Cluster, ShardedSpec};
+use felix_uring_server::local_cluster::{BrokerProgram, Cluster, ShardedSpec};
 
 use crate::client::{ReadPlan, fetch_width};
 use crate::cpu::{CpuPlan, cpu_seconds, plan_cpus, usable_cpus};

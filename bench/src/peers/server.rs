@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use felix_uring_server::cluster::{ChildProcess, ChildSpec, free_ports};
+use felix_uring_server::local_cluster::{ChildProcess, ChildSpec, free_ports};
 
 use super::System;
 use super::load::stored;

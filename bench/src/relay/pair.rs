@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use felix_uring_protocol::ids::NodeId;
-use felix_uring_server::cluster::{Authority, ChildProcess, ChildSpec};
+use felix_uring_server::local_cluster::{Authority, ChildProcess, ChildSpec};
 
 use super::net::{INGRESS_ID, OWNER_ID};
 use crate::cpu::process_cpu_seconds_of;

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use anyhow::{Context, Result};
-use felix_uring_server::cluster::Cluster;
+use felix_uring_server::local_cluster::Cluster;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

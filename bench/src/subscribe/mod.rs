@@ -24,7 +24,7 @@ use std::time::Duration;
 use anyhow::Result;
 use felix_uring_cli::{CommandError, Exit};
 use felix_uring_protocol::wire::client::messages::OwnedKind;
-use felix_uring_server::cluster::{Cluster, ShardedSpec};
+use felix_uring_server::local_cluster::{Cluster, ShardedSpec};
 
 use crate::client::{Protocol, ReadPlan, trust};
 use crate::cpu::{CpuPlan, plan_cpus, usable_cpus};

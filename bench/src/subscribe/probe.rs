@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use bytes::{Buf, Bytes, BytesMut};
-use felix_uring_server::cluster::{Authority, ChildProcess};
+use felix_uring_server::local_cluster::{Authority, ChildProcess};
 use felix_uring_server::quic::{Pump, PumpEvent};
 use shard_executor::rt;
 

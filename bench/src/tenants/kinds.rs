@@ -4,7 +4,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use felix_uring_protocol::wire::client::{AckGranularity, AckRequest, PublishBatch};
 use felix_uring_protocol::wire::internal::Payloads;
-use felix_uring_server::cluster::{NAMESPACE, TENANT};
+use felix_uring_server::local_cluster::{NAMESPACE, TENANT};
 use serde_json::{Value, json};
 
 /// The stream and the cache named `STORED` are filled before the run; those named `FLOODED` are written during it.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
-use felix_uring_server::cluster::ChildProcess;
+use felix_uring_server::local_cluster::ChildProcess;
 use felix_uring_server::quic::probe::{self, ProbeIdentity, ProbeReport};
 use felix_uring_server::quic::{TransportSettings, UdpIo};
 use serde::{Deserialize, Serialize};

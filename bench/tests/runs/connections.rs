@@ -9,8 +9,8 @@ use std::time::Duration;
 use felix_bench::client::{LoadSpec, Protocol, Target, run_load, trust};
 use felix_bench::cpu::CpuShare;
 use felix_bench::schedule::Pace;
-use felix_uring::cluster::Cluster;
-use felix_uring::tls::DevCa;
+use felix_uring_server::local_cluster::Cluster;
+use felix_uring_server::tls::DevCa;
 
 use crate::running_cluster::cluster_spec;
 use crate::{command_to_json, outcome};

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use felix_uring::cluster::{Cluster, ShardedSpec};
+use felix_uring_server::local_cluster::{Cluster, ShardedSpec};
 use serde_json::Value;
 
 use crate::running_cluster::cluster_spec;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use felix_uring::cluster::{Cluster, ShardedSpec};
+use felix_uring_server::local_cluster::{Cluster, ShardedSpec};
 use serde_json::Value;
 
 use crate::running_cluster::cluster_spec;

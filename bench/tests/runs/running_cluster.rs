@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use felix_uring::cluster::{BrokerProgram, Cluster, ClusterSpec, ShardedSpec};
+use felix_uring_server::local_cluster::{BrokerProgram, Cluster, ClusterSpec, ShardedSpec};
 use serde_json::{Value, json};
 
 use crate::udp_relay::{self, UdpRelay};

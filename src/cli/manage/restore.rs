@@ -361,8 +361,8 @@ fn place(view: &View, name: &Name, spec: &Spec) -> Vec<Vec<NodeId>> {
 #[cfg(test)]
 mod tests {
     use felix_uring_protocol::catalog::etcd::values::{Cluster, Id};
-    use felix_uring_server::cluster::{EtcdSpec, LocalEtcd};
     use felix_uring_server::etcd::{Settings, Url};
+    use felix_uring_server::local_cluster::{EtcdSpec, LocalEtcd};
     use serde_json::{Value, json};
 
     use super::*;

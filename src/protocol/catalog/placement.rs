@@ -59,8 +59,8 @@ pub fn rank_nodes(shard: &ShardId, nodes: &[NodeId], count: usize) -> Vec<NodeId
     rank(hash, &hashed, count)
 }
 
-/// A core for `shard` by the hash of its name, which is its core on brokers up to 0.2.0. Later brokers spread
-/// their shards evenly: see [`ShardRoute::core`](super::ShardRoute::core).
+/// A core for `shard` by the hash of its name. Brokers use it only as the start from which they spread a stream's shards:
+/// the core that owns a shard is [`ShardRoute::core`](super::ShardRoute::core).
 pub fn core_of(shard: &ShardId, cores: u16) -> CoreId {
     // Mix the hash again, or the choice of the core would be correlated with that of the node.
     let hash = mix(hash_of(shard).rotate_left(32));

@@ -11,7 +11,7 @@ use felix_uring_protocol::ids::Generation;
 use tokio::sync::mpsc::channel;
 
 use super::*;
-use crate::cluster::{EtcdSpec, LocalEtcd};
+use crate::local_cluster::{EtcdSpec, LocalEtcd};
 
 fn settings(endpoints: &str) -> Settings {
     let url = Url::parse(&format!("etcd://{endpoints}")).unwrap().unwrap();

@@ -1,6 +1,6 @@
 //! The directories, certificates and catalogs that settings name.
 
-use felix_uring::config::{Config, ServeArgs};
+use felix_uring_server::config::{Config, ServeArgs};
 
 use super::{Site, assert_has};
 

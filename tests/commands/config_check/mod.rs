@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use felix_uring::auth::SigningKey;
-use felix_uring::config::{ConfigErrors, Loaded, ServeArgs, load};
 use felix_uring::tls::{DevCa, IssueRequest};
+use felix_uring_server::config::{ConfigErrors, Loaded, ServeArgs, load};
 
 fn now_s() -> u64 {
     let elapsed = SystemTime::now().duration_since(UNIX_EPOCH);

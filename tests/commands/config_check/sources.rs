@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{CommandFactory, Parser};
-use felix_uring::config::{Config, CoreSelection, SETTINGS, ServeArgs, reference};
+use felix_uring_server::config::{Config, CoreSelection, SETTINGS, ServeArgs, reference};
 
 use super::{Site, assert_has};
 

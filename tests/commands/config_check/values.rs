@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use felix_uring::config::{CoreSelection, ServeArgs, SyncMethod, load};
+use felix_uring_server::config::{CoreSelection, ServeArgs, SyncMethod, load};
 
 use super::{Site, assert_has, now_s};
 

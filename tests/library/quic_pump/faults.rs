@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_uring::driver::quic::{DatagramIo, ReadEnd, UdpIo};
+use felix_uring_server::quic::{DatagramIo, ReadEnd, UdpIo};
 
 use quinn_udp::Transmit;
 use rand::rngs::StdRng;

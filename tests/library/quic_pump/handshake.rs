@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::support::{CLIENT, Pair, SERVER, Tls, World, connected};
-use felix_uring::driver::quic::{
+use felix_uring_server::quic::{
     CloseReason, PumpEvent, Refuser, ServerTls, Side, TransportSettings,
 };
 
@@ -199,8 +199,7 @@ fn newcomers_beyond_the_limit_are_refused_and_counted() {
     let mut pair = Pair::new(1);
     let tls = pair.tls.client(&[]);
     let transport = pair.settings.build().expect("settings");
-    let config =
-        felix_uring::driver::quic::client_config(Arc::new(tls), transport).expect("config");
+    let config = felix_uring_server::quic::client_config(Arc::new(tls), transport).expect("config");
     let now = pair.world.now;
     // The server admits 20 handshakes at a time, so it must refuse 10 of these 30.
     for _ in 0..30 {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_uring::driver::quic::{Read, TransportSettings};
+use felix_uring_server::quic::{Read, TransportSettings};
 use quinn_proto::TransportConfig;
 
 use super::support::{CLIENT, NetState, Pair, SERVER};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use felix_uring::driver::quic::{
+use felix_uring_server::quic::{
     ConnId, DatagramIo, EndpointId, EndpointSpec, Pump, PumpConfig, PumpEvent, ServerSetup,
     ServerTls, SharedKeys, TransportSettings, client_config,
 };

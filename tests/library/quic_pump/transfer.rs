@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_uring::driver::quic::{
+use felix_uring_server::quic::{
     ConnId, ConnStats, PumpEvent, Read, ReadEnd, StreamError, StreamId, TransportSettings,
 };
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use felix_uring::cluster::ShardedSpec;
+use felix_uring_server::local_cluster::ShardedSpec;
 use serde_json::json;
 
 use super::{Backups, bounds, flip, next_second, payloads, warns, with_streams};

@@ -1,6 +1,6 @@
 //! Tests what a stream or cache holds after it is restored from a backup.
 
-use felix_uring::cluster::{CACHE, ShardedSpec};
+use felix_uring_server::local_cluster::{CACHE, ShardedSpec};
 use serde_json::{Value, json};
 
 use super::{Backups, commit, next_second, poll, read, state_get};

@@ -5,7 +5,7 @@ mod fuzz;
 
 use std::process::Command;
 
-use felix_uring::cluster::CACHE;
+use felix_uring_server::local_cluster::CACHE;
 use serde_json::json;
 
 use super::{Backups, read};

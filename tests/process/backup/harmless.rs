@@ -5,7 +5,7 @@ use std::os::unix::fs::{chown, symlink};
 use std::process::Command;
 use std::time::UNIX_EPOCH;
 
-use felix_uring::cluster::CACHE;
+use felix_uring_server::local_cluster::CACHE;
 use serde_json::json;
 
 use super::{Backups, bounds, commit, flip, on_etcd, poll, read, state_get, warns};

@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::Blob;
+use felix_uring_server::local_cluster::ShardedSpec;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use felix_uring::cluster::CACHE;
 use felix_uring::wire::client::PublishOutcome;
+use felix_uring_server::local_cluster::CACHE;
 use serde_json::json;
 use storage_uring::LogKind;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use felix_uring::cluster::ShardedSpec;
+use felix_uring_server::local_cluster::ShardedSpec;
 
 use super::{Backups, bounds, on_etcd, with_streams};
 use crate::support::brokers::Brokers;

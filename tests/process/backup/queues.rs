@@ -3,10 +3,10 @@
 use std::future::Future;
 use std::process::Stdio;
 
-use felix_uring::cluster::CACHE;
 use felix_uring::wire::internal::ReplicaLog;
 use felix_uring_protocol::backup::log_directory;
 use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_server::local_cluster::CACHE;
 use serde_json::{Value, json};
 
 use super::races::{lease, wait_until_wanted};

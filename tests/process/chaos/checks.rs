@@ -121,7 +121,7 @@ impl Chaos<'_> {
     /// A disk holds only the replicas assigned to it, in at most 1.5 times their bytes plus a few segments.
     pub fn check_space(&self, node: usize) -> Outcome {
         let admin = self.brokers.cluster.node(node).admin_addr();
-        let answer = felix_uring::admin::get(admin, "/sizes", PATIENCE)?;
+        let answer = felix_uring_server::admin::get(admin, "/sizes", PATIENCE)?;
         let sizes: Value = answer.body.parse()?;
         let mut assigned = 0;
         for (shard, size) in sizes["shards"].as_object().ok_or("no sizes")? {

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use felix_uring::cluster::{EtcdSpec, ShardedSpec};
+use felix_uring_server::local_cluster::{EtcdSpec, ShardedSpec};
 
 use self::checks::until;
 use self::clients::{BULK, keep_working};

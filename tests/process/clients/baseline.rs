@@ -3,9 +3,9 @@
 use std::time::UNIX_EPOCH;
 
 use felix_uring::auth::LEEWAY_S;
-use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{Answer, ToClient};
+use felix_uring_server::local_cluster::ShardedSpec;
 use serde_json::{Value, json};
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use felix_uring::cluster::{NAMESPACE, ShardedSpec, TENANT};
 use felix_uring::ids::CorrelationId;
 use felix_uring::wire::client::messages::CounterAdd;
 use felix_uring::wire::client::{Answer, RetryClass, encode_message};
 use felix_uring::wire::internal::{CacheOp, CacheOpKind, Credential, ErrorCode, Message, Text};
+use felix_uring_server::local_cluster::{NAMESPACE, ShardedSpec, TENANT};
 
 use crate::support::brokers::Brokers;
 use crate::support::cache_client::{CACHE, CacheClient, Refused};

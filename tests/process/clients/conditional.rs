@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use felix_uring::cluster::CACHE;
+use felix_uring_server::local_cluster::CACHE;
 use serde_json::{Value, json};
 
 use crate::support::brokers::{Brokers, FIRST};

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use felix_uring::cluster::{NAMESPACE, ShardedSpec, TENANT};
 use felix_uring::wire::client::messages::{GroupDescribe, StartAt};
 use felix_uring::wire::client::{Answer, RetryClass, encode_message};
+use felix_uring_server::local_cluster::{NAMESPACE, ShardedSpec, TENANT};
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;

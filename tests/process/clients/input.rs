@@ -1,7 +1,7 @@
 //! Invalid client input gets an error code or ends its QUIC stream. The broker counts it in a metric and keeps serving.
 
-use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::wire::client::{Answer, RetryClass, ToClient};
+use felix_uring_server::local_cluster::{NAMESPACE, TENANT};
 
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::{Client, End, auth, code_and_class, publish_frame, refusal};

@@ -1,10 +1,10 @@
 //! Checks that a record's key selects the shard that stores it.
 
-use felix_uring::cluster::{NAMESPACE, ShardedSpec, TENANT};
 use felix_uring::wire::client::{
     AckGranularity, AckRequest, Payloads, PublishBatch, PublishOutcome,
 };
 use felix_uring::wire::routing::{Routing, shard_for_key};
+use felix_uring_server::local_cluster::{NAMESPACE, ShardedSpec, TENANT};
 use storage_uring::LogKind;
 
 use crate::support::brokers::Brokers;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::wire::client::Answer;
+use felix_uring_server::local_cluster::{NAMESPACE, TENANT};
 use serde_json::{Value, json};
 
 use crate::support::brokers::{Brokers, FIRST};

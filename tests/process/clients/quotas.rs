@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use felix_uring::cluster::{ShardedSpec, TENANT};
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{Answer, PublishOutcome, RetryClass};
+use felix_uring_server::local_cluster::{ShardedSpec, TENANT};
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -324,7 +324,7 @@ async fn connections_count_over_all_brokers_and_streams_do_not() {
 async fn usage(brokers: &Brokers, node: usize) -> Value {
     let (addr, began) = (brokers.cluster.node(node).admin_addr(), Instant::now());
     loop {
-        let answer = felix_uring::admin::get(addr, "/usage", PATIENCE).unwrap();
+        let answer = felix_uring_server::admin::get(addr, "/usage", PATIENCE).unwrap();
         if answer.status == 200 {
             return serde_json::from_str(&answer.body).unwrap();
         }

@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use felix_uring::cluster::{NAMESPACE, ShardedSpec, TENANT};
 use felix_uring::wire::client::messages::{ErrorAnswer, PublishWidth, StartAt};
 use felix_uring::wire::client::{
     AckGranularity, AckRequest, Answer, Payloads, PublishBatch, PublishOutcome, RetryClass,
     ToClient, encode_message,
 };
+use felix_uring_server::local_cluster::{NAMESPACE, ShardedSpec, TENANT};
 
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::{Client, End, Stream, publish_frame, refusal, subscribe_frame};

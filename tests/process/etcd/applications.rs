@@ -4,10 +4,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use felix_uring::cluster::{NAMESPACE, TENANT};
-use felix_uring::sim::applications::{Applications, Next};
 use felix_uring::wire::client::messages::StreamRecord;
 use felix_uring::wire::client::{Answer, ToClient};
+use felix_uring_server::local_cluster::{NAMESPACE, TENANT};
+use felix_uring_sim::applications::{Applications, Next};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 

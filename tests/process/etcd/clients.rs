@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use felix_uring::cluster::{ClusterSpec, NAMESPACE, TENANT};
 use felix_uring::wire::client::RetryClass;
 use felix_uring::wire::client::messages::StartAt;
+use felix_uring_server::local_cluster::{ClusterSpec, NAMESPACE, TENANT};
 use serde_json::{Value, json};
 
 use super::harness::{fails_over, sleep_s, start};
@@ -27,7 +27,7 @@ fn watchful(spec: &mut ClusterSpec) {
 
 fn readiness(brokers: &Brokers) -> (u16, String) {
     let admin = brokers.cluster.node(0).admin_addr();
-    let answer = felix_uring::admin::get(admin, "/ready", PATIENCE).unwrap();
+    let answer = felix_uring_server::admin::get(admin, "/ready", PATIENCE).unwrap();
     (answer.status, answer.body)
 }
 

@@ -8,8 +8,8 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 use std::thread::spawn;
 
-use felix_uring::cluster::{EtcdMember, EtcdSpec, free_ports};
 use felix_uring::tls::{DevCa, IssueRequest};
+use felix_uring_server::local_cluster::{EtcdMember, EtcdSpec, free_ports};
 
 use super::harness::{prepare, refused_start, sleep_s};
 use crate::support::brokers::Brokers;
@@ -213,7 +213,7 @@ fn one_login_serves_all_members_and_outlasts_denied_requests() {
     brokers.etcdctl("auth enable");
     brokers.cluster.node_mut(0).start().unwrap();
     let count = |member: &EtcdMember, code: &str, method: &str| -> u32 {
-        let metrics = felix_uring::admin::get(member.client_addr, "/metrics", PATIENCE)
+        let metrics = felix_uring_server::admin::get(member.client_addr, "/metrics", PATIENCE)
             .unwrap()
             .body;
         let counter =

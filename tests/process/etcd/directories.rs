@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use felix_uring::cluster::free_ports;
+use felix_uring_server::local_cluster::free_ports;
 
 use super::harness::{prepare, refused_start, sleep_s, start};
 use super::load::Load;

@@ -1,6 +1,6 @@
 //! Failover and hand-over with a catalog in etcd, as brokers are killed, stopped and restarted under load.
 
-use felix_uring::cluster::EtcdSpec;
+use felix_uring_server::local_cluster::EtcdSpec;
 
 use super::harness::{fails_over, prepare, sleep_s, start};
 use super::load::Load;

@@ -4,7 +4,9 @@
 use std::process::Command;
 use std::time::Duration;
 
-use felix_uring::cluster::{ChildSpec, ClusterSpec, EtcdSpec, LocalEtcd, NAMESPACE, TENANT};
+use felix_uring_server::local_cluster::{
+    ChildSpec, ClusterSpec, EtcdSpec, LocalEtcd, NAMESPACE, TENANT,
+};
 use serde_json::Value;
 
 use crate::manage::Operator;
@@ -227,7 +229,7 @@ impl Brokers {
         );
         let mut answer = None;
         eventually(&path, || {
-            answer = felix_uring::admin::get(admin, &path, PATIENCE)
+            answer = felix_uring_server::admin::get(admin, &path, PATIENCE)
                 .unwrap()
                 .body
                 .parse::<Value>()

@@ -1,6 +1,6 @@
 //! Failover when a host is lost that runs both a broker and an etcd server.
 
-use felix_uring::cluster::EtcdSpec;
+use felix_uring_server::local_cluster::EtcdSpec;
 
 use super::harness::{fails_over, start};
 use crate::support::eventually;

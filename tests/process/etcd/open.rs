@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use felix_uring::cluster::EtcdSpec;
+use felix_uring_server::local_cluster::EtcdSpec;
 
 use super::harness::prepare;
 use crate::support::PATIENCE;

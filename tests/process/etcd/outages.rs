@@ -1,6 +1,6 @@
 //! Tests brokers while etcd is unreachable, full or compacted.
 
-use felix_uring::cluster::ShardedSpec;
+use felix_uring_server::local_cluster::ShardedSpec;
 
 use super::harness::{prepare, sleep_s, start};
 use super::load::Load;

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Instant;
 
-use felix_uring::cluster::{ChildProcess, ChildSpec};
+use felix_uring_server::local_cluster::{ChildProcess, ChildSpec};
 
 use super::harness::has_etcd;
 use crate::support::brokers::{BROKER, scratch, small};

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use felix_uring::cluster::{CACHE, NAMESPACE, TENANT};
 use felix_uring::ids::{CorrelationId, Offset};
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{Answer, RetryClass};
@@ -10,6 +9,7 @@ use felix_uring::wire::internal::{
     Bootstrap, CacheOp, CacheOpKind, Credential, ErrorCode, Kind, Message, Payloads, Rebuild,
     Records, ReplicaLog, Text,
 };
+use felix_uring_server::local_cluster::{CACHE, NAMESPACE, TENANT};
 
 use crate::support::PATIENCE;
 use crate::support::brokers::{Brokers, FIRST, SECOND};

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use felix_uring::auth::LEEWAY_S;
-use felix_uring::cluster::{NAMESPACE, ShardedSpec, TENANT};
 use felix_uring::ids::{CorrelationId, Generation};
 use felix_uring::wire::client::PublishOutcome;
 use felix_uring::wire::internal::{
@@ -13,6 +12,7 @@ use felix_uring::wire::internal::{
 use felix_uring_protocol::wire::internal::{
     EntryOutcome, Extension, Run, RunEntry, RunSection, SharedRun,
 };
+use felix_uring_server::local_cluster::{NAMESPACE, ShardedSpec, TENANT};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use felix_uring::auth::LEEWAY_S;
-use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::ids::{CorrelationId, Generation};
 use felix_uring::wire::client::PublishOutcome;
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::internal::{Credential, ErrorCode, Message, Payloads};
 use felix_uring_protocol::wire::internal::HandlePublishWriter;
+use felix_uring_server::local_cluster::{NAMESPACE, TENANT};
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;

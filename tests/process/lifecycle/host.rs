@@ -272,7 +272,7 @@ async fn a_data_directory_in_memory_works_or_is_refused() {
         if child.try_wait().expect("a child of ours").is_some() {
             break false;
         }
-        let ready = felix_uring::admin::get(node.admin_addr(), "/ready", PATIENCE);
+        let ready = felix_uring_server::admin::get(node.admin_addr(), "/ready", PATIENCE);
         if ready.is_ok_and(|answer| answer.status == 200) {
             break true;
         }

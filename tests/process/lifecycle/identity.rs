@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use felix_uring::cluster::{Cluster, ShardedSpec};
 use felix_uring::wire::client::PublishOutcome;
+use felix_uring_server::local_cluster::{Cluster, ShardedSpec};
 use storage_uring::LogKind;
 
 use crate::support::PATIENCE;

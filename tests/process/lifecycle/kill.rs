@@ -4,9 +4,9 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use felix_uring::cluster::{NAMESPACE, TENANT};
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{PublishOutcome, RetryClass, ToClient};
+use felix_uring_server::local_cluster::{NAMESPACE, TENANT};
 use storage_uring::offline::Reader;
 use storage_uring::{LogKind, LogName};
 

@@ -1,7 +1,7 @@
 //! With a catalog file, shards stay closed if their directory lacks their data, or holds somebody else's.
 
-use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::PublishOutcome;
+use felix_uring_server::local_cluster::ShardedSpec;
 
 use super::identity::{data_dir, force_catalog, publish, swap};
 use crate::support::brokers::{Brokers, FIRST};

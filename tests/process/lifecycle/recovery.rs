@@ -31,7 +31,7 @@ async fn readiness_says_how_far_a_recovery_is() {
     let admin = node.admin_addr();
     let started = Instant::now();
     let answer = loop {
-        let ready = felix_uring::admin::get(admin, "/ready", PATIENCE);
+        let ready = felix_uring_server::admin::get(admin, "/ready", PATIENCE);
         match ready {
             // Keep polling: `/ready` shows the number of core logs only after recovery has listed the data directory.
             Ok(answer) if answer.body.contains("0 of 1 core logs") => break answer,

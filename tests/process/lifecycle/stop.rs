@@ -272,7 +272,7 @@ async fn readiness_turns_first_and_a_stop_waits_for_what_was_accepted() {
     let admin = brokers.cluster.node(0).admin_addr();
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let answer = felix_uring::admin::get(admin, "/ready", PATIENCE);
+        let answer = felix_uring_server::admin::get(admin, "/ready", PATIENCE);
         let answer = answer.unwrap_or_else(|e| panic!("{e}"));
         if answer.status == 503 {
             assert!(answer.body.contains("drain"), "{}", answer.body);
@@ -333,7 +333,7 @@ async fn a_second_signal_forces_the_stop_and_logs_what_was_abandoned() {
     node.signal(libc::SIGTERM).unwrap_or_else(|e| panic!("{e}"));
     // Two signals that are pending together count as one.
     let is_ready = || {
-        felix_uring::admin::get(node.admin_addr(), "/ready", PATIENCE)
+        felix_uring_server::admin::get(node.admin_addr(), "/ready", PATIENCE)
             .expect("an answer")
             .status
             == 200

@@ -49,8 +49,11 @@ fn a_shard_without_a_leader_fails_every_check() {
     brokers.start_node(0);
     let cause = r#"felix_cluster_problems{cause="no_live_in_sync_replica"} 1"#;
     eventually("the gauge", || {
-        let metrics =
-            felix_uring::admin::get(brokers.cluster.node(1).admin_addr(), "/metrics", PATIENCE);
+        let metrics = felix_uring_server::admin::get(
+            brokers.cluster.node(1).admin_addr(),
+            "/metrics",
+            PATIENCE,
+        );
         let all = brokers.metric(1, "felix_problems");
         metrics.unwrap().body.contains(cause) && all == 1.0
     });

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use felix_uring::cluster::KEY_ID;
+use felix_uring_server::local_cluster::KEY_ID;
 use serde_json::Value;
 
 use super::undo::{assert_holds, publish};

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::UNIX_EPOCH;
 
 use felix_uring::auth::SigningKey;
-use felix_uring::cluster::{EtcdSpec, LocalEtcd};
+use felix_uring_server::local_cluster::{EtcdSpec, LocalEtcd};
 use serde_json::json;
 
 use super::{Operator, S0};

@@ -1,6 +1,6 @@
 //! Leaders and cores stay even while brokers go away, return and get more cores.
 
-use felix_uring::cluster::{CACHE, STREAM};
+use felix_uring_server::local_cluster::{CACHE, STREAM};
 
 use super::Operator;
 use crate::etcd::harness::prepare_with_default_limits;

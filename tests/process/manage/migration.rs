@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use felix_uring::cluster::{EtcdSpec, LocalEtcd};
+use felix_uring_server::local_cluster::{EtcdSpec, LocalEtcd};
 
 use super::{Operator, S0};
 use crate::etcd::harness::{declare, fails_over, has_etcd, sleep_s, start};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::StartAt;
+use felix_uring_server::local_cluster::ShardedSpec;
 use tokio::runtime::Runtime;
 
 use super::{Operator, S0, node};

@@ -107,7 +107,7 @@ fn a_broker_reports_the_catalog_that_its_cores_follow() {
     let key = format!("shard/{S0}/00000");
     let copy = |index| -> Value {
         let admin = brokers.cluster.node(index).admin_addr();
-        let answer = felix_uring::admin::get(admin, "/catalog", PATIENCE).unwrap();
+        let answer = felix_uring_server::admin::get(admin, "/catalog", PATIENCE).unwrap();
         answer.body.parse().unwrap()
     };
     for leader in [1, 2, 0, 1] {

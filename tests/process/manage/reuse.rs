@@ -4,7 +4,7 @@ use std::io::copy;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-use felix_uring::cluster::ShardedSpec;
+use felix_uring_server::local_cluster::ShardedSpec;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 

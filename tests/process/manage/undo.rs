@@ -1,7 +1,7 @@
 //! The removal of a stream, cache or tenant can be undone, with all its data, until its grace period ends.
 
-use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::PublishOutcome;
+use felix_uring_server::local_cluster::ShardedSpec;
 use tokio::runtime::Runtime;
 
 use super::{Operator, S0};

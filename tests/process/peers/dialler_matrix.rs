@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use felix_uring::cluster::ShardedSpec;
 use felix_uring::ids::{CorrelationId, Generation, Offset};
 use felix_uring::tls::{CLIENT_ALPN, DevCa, INTERNAL_ALPN, IssueRequest};
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
 use felix_uring::wire::internal::{
     ErrorCode, FrameReader, Hello, Message, NotLeader, ReadEvent, Refusal, Text, decode_body,
 };
+use felix_uring_server::local_cluster::ShardedSpec;
 use time::{Duration as Span, OffsetDateTime};
 
 use crate::support::PATIENCE;

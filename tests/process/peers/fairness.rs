@@ -84,7 +84,7 @@ async fn large_and_small_forwards_that_are_retried_share_no_stream() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_peer_slows_only_what_goes_to_it() {
     let mut brokers = Brokers::start_with(3, |spec| {
-        let third = felix_uring::cluster::ShardedSpec::new("third", 1).led_by(&[2]);
+        let third = felix_uring_server::local_cluster::ShardedSpec::new("third", 1).led_by(&[2]);
         spec.streams.push(third);
         spec.extra_args.push("--peer-idle-timeout-ms=600000".into());
     });

@@ -5,9 +5,9 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use felix_uring::cluster::ClusterError;
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
+use felix_uring_server::local_cluster::ClusterError;
 
 use crate::support::PATIENCE;
 use crate::support::brokers::{Brokers, SECOND};

@@ -84,6 +84,6 @@ fn a_cold_start_passes_one_broker_at_a_time() {
         wait_caught_up(&brokers, node);
     }
     let admin = brokers.cluster.node(2).admin_addr();
-    let answer = felix_uring::admin::get(admin, "/caught-up", Duration::from_secs(60));
+    let answer = felix_uring_server::admin::get(admin, "/caught-up", Duration::from_secs(60));
     assert_eq!(answer.expect("an answer").status, 200);
 }

@@ -1,7 +1,7 @@
 //! In a catalog file, three replicas are `quorum` unless the file says otherwise, for counters too.
 
-use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::PublishOutcome;
+use felix_uring_server::local_cluster::ShardedSpec;
 use storage_uring::LogKind;
 
 use crate::support::brokers::{Brokers, FIRST};

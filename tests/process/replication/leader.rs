@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::answers::CursorErrorReason;
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{Answer, PublishOutcome, RetryClass};
+use felix_uring_server::local_cluster::ShardedSpec;
 
 use crate::support::PATIENCE;
 use crate::support::brokers::Brokers;
@@ -423,7 +423,8 @@ fn wait_for_halted(brokers: &Brokers, count: usize) -> Vec<serde_json::Value> {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let node = brokers.cluster.node(0);
-        let answer = felix_uring::admin::get(node.admin_addr(), "/replication/halted", PATIENCE);
+        let answer =
+            felix_uring_server::admin::get(node.admin_addr(), "/replication/halted", PATIENCE);
         let answer = answer.unwrap_or_else(|e| panic!("{e}"));
         assert_eq!(answer.status, 200);
         let list: Vec<serde_json::Value> = serde_json::from_str(&answer.body).expect("a list");

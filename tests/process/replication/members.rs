@@ -1,8 +1,8 @@
 //! Changing a shard's generation, leader and replicas in the catalog file.
 
-use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{Answer, RetryClass};
+use felix_uring_server::local_cluster::ShardedSpec;
 use storage_uring::LogKind;
 
 use crate::support::brokers::Brokers;

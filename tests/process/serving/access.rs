@@ -3,9 +3,9 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use felix_uring::auth::{LEEWAY_S, SigningKey};
-use felix_uring::cluster::{ShardedSpec, TENANT};
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{Answer, ToClient};
+use felix_uring_server::local_cluster::{ShardedSpec, TENANT};
 use serde_json::{Value, json};
 
 use crate::manage::Operator;

@@ -1,6 +1,6 @@
 //! The admin port behind TLS and a token.
 
-use felix_uring::admin::get;
+use felix_uring_server::admin::get;
 
 use crate::etcd::harness::prepare;
 use crate::support::PATIENCE;

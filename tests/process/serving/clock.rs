@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use felix_uring::cluster::ShardedSpec;
+use felix_uring_server::local_cluster::ShardedSpec;
 use storage_uring::LogKind;
 
 use crate::etcd::harness::prepare_with_default_limits;

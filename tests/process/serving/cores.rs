@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use felix_uring::cluster::ShardedSpec;
+use felix_uring_server::local_cluster::ShardedSpec;
 use shard_executor::topology::{allowed_cpus, parse_cpu_list};
 
 use crate::support::brokers::{Brokers, FIRST, has_strace, scratch, under_strace};

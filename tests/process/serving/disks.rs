@@ -4,9 +4,9 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::PublishOutcome;
 use felix_uring::wire::client::messages::StartAt;
+use felix_uring_server::local_cluster::ShardedSpec;
 
 use super::lag::{HEALTHY, status};
 use super::{Running, fetch, serve};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use felix_uring::cluster::EtcdSpec;
+use felix_uring_server::local_cluster::EtcdSpec;
 use shard_executor::topology::{allowed_cpus, parse_cpu_list};
 
 use super::fetch;

@@ -1,7 +1,7 @@
 //! How the `status` command and the metrics report lagging or lost followers, and lagging groups and subscribers.
 
-use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::StartAt;
+use felix_uring_server::local_cluster::ShardedSpec;
 use serde_json::{Value, json};
 
 use crate::etcd::harness;

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::{Duration, Instant};
 
-use felix_uring::cluster::NodeSite;
+use felix_uring_server::local_cluster::NodeSite;
 use serde_json::Value;
 
 use super::{Running, has_namespaces, serve};

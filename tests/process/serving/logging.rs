@@ -58,10 +58,10 @@ fn an_error_that_cannot_be_printed_keeps_its_exit_status() {
 }
 
 #[test]
-fn a_filter_selects_a_module_by_its_public_path() {
+fn a_filter_selects_a_module_by_its_path() {
     let brokers = Brokers::start_with(2, |spec| {
         spec.streams = vec![replicated(FIRST, 2, "quorum")];
-        let filter = "--log=error,felix_uring::driver::core::links=info";
+        let filter = "--log=error,felix_uring_engine::event_loop::links=info";
         spec.extra_args.push(filter.into());
     });
     eventually("a line of the module", || {

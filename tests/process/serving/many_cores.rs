@@ -1,13 +1,13 @@
 //! Tests a broker that runs far more cores (`--oversubscribe`) than this host has CPUs.
 
 use bytes::Bytes;
-use felix_uring::cluster::{NAMESPACE, ShardedSpec, TENANT};
 use felix_uring::limits::{MAX_CLIENT_FRAME_BYTES, MAX_RECORD_BYTES};
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{
     AckGranularity, AckRequest, Payloads, PublishBatch, PublishOutcome,
 };
 use felix_uring::wire::routing::{Routing, shard_for_key};
+use felix_uring_server::local_cluster::{NAMESPACE, ShardedSpec, TENANT};
 
 use crate::support::PATIENCE;
 use crate::support::brokers::{Brokers, FIRST};

@@ -29,7 +29,8 @@ use crate::support::{PATIENCE, eventually};
 
 /// GETs `path` from the first broker's admin port. Returns the HTTP status (0 without an answer) and the body.
 fn fetch(brokers: &Brokers, path: &str) -> (u16, String) {
-    let answer = felix_uring::admin::get(brokers.cluster.node(0).admin_addr(), path, PATIENCE);
+    let answer =
+        felix_uring_server::admin::get(brokers.cluster.node(0).admin_addr(), path, PATIENCE);
     answer
         .map(|answer| (answer.status, answer.body))
         .unwrap_or_default()

@@ -4,8 +4,8 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use felix_uring::driver::quic::client_config;
 use felix_uring::tls::{CLIENT_ALPN, INTERNAL_ALPN, crypto_provider};
+use felix_uring_server::quic::client_config;
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::Client;

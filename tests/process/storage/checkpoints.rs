@@ -1,6 +1,6 @@
 //! What a new leader reads before it serves state, producers and caches does not grow with its log.
 
-use felix_uring::cluster::ShardedSpec;
+use felix_uring_server::local_cluster::ShardedSpec;
 use serde_json::{Value, json};
 use storage_uring::LogKind;
 

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use felix_uring::cluster::NodeSite;
 use felix_uring::wire::client::messages::StartAt;
+use felix_uring_server::local_cluster::NodeSite;
 
 use crate::support::PATIENCE;
 use crate::support::brokers::{BROKER, Brokers, FIRST};
@@ -38,7 +38,7 @@ async fn a_directory_that_is_renamed_away_ends_writes_and_readiness() {
     let (code, _) = refusal(stream.publish(FIRST, b"lost").await);
     assert_eq!(code, "storage");
     let admin = brokers.cluster.node(0).admin_addr();
-    let ready = felix_uring::admin::get(admin, "/ready", PATIENCE).expect("answers");
+    let ready = felix_uring_server::admin::get(admin, "/ready", PATIENCE).expect("answers");
     assert_eq!(ready.status, 503, "{}", ready.body);
     assert!(
         ready.body.contains("the data directory is gone"),

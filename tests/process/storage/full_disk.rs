@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use felix_uring::cluster::ClusterSpec;
 use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::client::{PublishOutcome, RetryClass};
+use felix_uring_server::local_cluster::ClusterSpec;
 
 use crate::support::brokers::{Brokers, FIRST};
 use crate::support::client::{Client, code_and_class};

@@ -14,7 +14,7 @@ mod upgrade;
 
 use std::path::PathBuf;
 
-use felix_uring::cluster::{Cluster, ClusterSpec};
+use felix_uring_server::local_cluster::{Cluster, ClusterSpec};
 
 use crate::support::PATIENCE;
 use crate::support::brokers::{Brokers, FIRST, scratch};

@@ -1,8 +1,8 @@
 //! A write that finds no space is undone and refused. Nothing was written, so the client may resend it.
 
-use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::RetryClass;
 use felix_uring::wire::client::messages::StartAt;
+use felix_uring_server::local_cluster::ShardedSpec;
 
 use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::cache_client::{CACHE, CacheClient};

@@ -5,8 +5,8 @@ use std::io::Read;
 use std::process::Stdio;
 
 use bytes::Bytes;
-use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::{Answer, CursorErrorReason, StartAt};
+use felix_uring_server::local_cluster::ShardedSpec;
 use storage_uring::LogKind;
 use storage_uring::offline::Reader;
 

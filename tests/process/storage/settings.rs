@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use felix_uring::cluster::{ClusterSpec, NodeSite, ShardedSpec};
+use felix_uring_server::local_cluster::{ClusterSpec, NodeSite, ShardedSpec};
 
 use super::{log, publish, restart_with, segments, stop};
 use crate::support::brokers::{Brokers, FIRST};

@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use felix_uring::cluster::ShardedSpec;
 use felix_uring::wire::client::messages::StartAt;
+use felix_uring_server::local_cluster::ShardedSpec;
 use serde_json::{Value, json};
 use storage_uring::LogKind;
 

@@ -8,8 +8,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use felix_uring::cluster::{CACHE, ClusterSpec, EtcdSpec, STREAM, ShardedSpec, TENANT};
 use felix_uring::wire::client::Blob;
+use felix_uring_server::local_cluster::{
+    CACHE, ClusterSpec, EtcdSpec, STREAM, ShardedSpec, TENANT,
+};
 use serde_json::{Value, json};
 use storage_uring::LogKind;
 

@@ -5,7 +5,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
-use felix_uring_server::cluster::Cluster;
+use felix_uring_server::local_cluster::Cluster;
 
 use super::gauges::Gauges;
 use super::report::{CacheOutcome, CatchUp};

@@ -4,7 +4,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use anyhow::Result;
-use felix_uring_server::cluster::Cluster;
+use felix_uring_server::local_cluster::Cluster;
 use procfs::process::Process;
 use storage_uring::format::ALIGN;
 use storage_uring::format::group::GroupHeader;

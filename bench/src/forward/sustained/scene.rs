@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use felix_uring_cli::CommandError;
-use felix_uring_server::cluster::ShardedSpec;
+use felix_uring_server::local_cluster::ShardedSpec;
 
 use crate::client::StreamShard;
 use crate::forward::{ForwardArgs, OWN_STREAM};
