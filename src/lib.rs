@@ -33,7 +33,9 @@
 #![warn(missing_docs, unreachable_pub)]
 
 #[doc(inline)]
-pub use felix_uring_protocol::{auth, ids, limits, units, version, wire};
+pub use felix_uring_catalog::auth;
+#[doc(inline)]
+pub use felix_uring_protocol::{ids, limits, units, version, wire};
 #[doc(inline)]
 pub use felix_uring_server::tls;
 
@@ -62,7 +64,7 @@ pub mod catalog {
     //! * A file is refused if it gives a shard a generation below this broker's accepted generation for that shard.
 
     #[doc(inline)]
-    pub use felix_uring_protocol::catalog::{
+    pub use felix_uring_catalog::{
         Assignment, Catalog, CatalogDraft, CatalogError, CatalogErrors, CatalogFile, CatalogWatch,
         Consistency, DraftAssignment, DraftKey, DraftNode, DraftSharded, DraftTenant, Faults,
         HostPort, HostPortError, JwksError, Located, NameMap, NodeIdx, NodeInfo, RouteTable,

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, value_parser};
-use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardKind;
 
 /// The kind of name that a command takes. Its word is also the command's flag for a short name.

@@ -1,6 +1,6 @@
 //! The readers of a backup's manifests, data files and blocks.
 
-use felix_uring_protocol::backup::{
+use felix_uring_machines::backup::{
     Block, DataFile, FileReader, FileWriter, FootprintMeter, Manifest, SavedLog, TimeLimit,
     rebase_groups, renumber,
 };

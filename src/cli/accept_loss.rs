@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
+use felix_uring_machines::replication::types::logs_of;
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::wire::internal::{FetchAnswer, FetchForm, ReplicaLog};
 use felix_uring_server::config::PeerArgs;
 

@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::{ArgGroup, Args, Subcommand};
-use felix_uring_protocol::catalog::etcd::import::{spec_of, tenant_of};
-use felix_uring_protocol::catalog::guard::{Grace, Guard, Identity, Limits, kept_groups};
-use felix_uring_protocol::catalog::layout::Layout;
-use felix_uring_protocol::catalog::pin::pin;
-use felix_uring_protocol::catalog::policy::{TenantPolicy, format_time};
-use felix_uring_protocol::catalog::queue::queue_of;
-use felix_uring_protocol::catalog::transition::{faults, shard_fault};
-use felix_uring_protocol::catalog::{Catalog, CatalogErrors, CatalogFile, Consistency};
-use felix_uring_protocol::machines::MonoTime;
+use felix_uring_catalog::etcd::import::{spec_of, tenant_of};
+use felix_uring_catalog::guard::{Grace, Guard, Identity, Limits, kept_groups};
+use felix_uring_catalog::layout::Layout;
+use felix_uring_catalog::pin::pin;
+use felix_uring_catalog::policy::{TenantPolicy, format_time};
+use felix_uring_catalog::queue::queue_of;
+use felix_uring_catalog::transition::{faults, shard_fault};
+use felix_uring_catalog::{Catalog, CatalogErrors, CatalogFile, Consistency};
+use felix_uring_machines::MonoTime;
 use felix_uring_server::lifecycle::disks::Disks;
 use felix_uring_server::lifecycle::identity::{files, inspect};
 
@@ -358,7 +358,7 @@ fn accept(args: &Accept, lines: &mut Vec<String>) -> Result<(), CommandError> {
 
 #[cfg(test)]
 mod tests {
-    use felix_uring_protocol::catalog::parse_catalog;
+    use felix_uring_catalog::parse_catalog;
 
     use super::*;
 

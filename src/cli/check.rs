@@ -3,8 +3,8 @@
 use std::io::Write;
 
 use clap::Args;
-use felix_uring_protocol::catalog::HostPort;
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::HostPort;
+use felix_uring_catalog::etcd::view::View;
 use felix_uring_server::config::{self, Config, HostArgs, Loaded, ServeArgs};
 use felix_uring_server::deployment;
 use felix_uring_server::lifecycle::{identity, preflight_report};

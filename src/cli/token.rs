@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
-use felix_uring_protocol::auth::{AuthError, MintError, MintRequest, SigningKey, mint};
+use felix_uring_catalog::auth::{AuthError, MintError, MintRequest, SigningKey, mint};
 use felix_uring_protocol::ids::TenantId;
 use felix_uring_server::local_cluster::data_permissions;
 use serde_json::json;
@@ -123,10 +123,10 @@ fn parse_tenant(text: &str) -> Result<String, String> {
 }
 
 /// A token as it is pasted, or read from a file.
-pub(super) fn credential(text: &str) -> Result<felix_uring_protocol::auth::Credential, String> {
+pub(super) fn credential(text: &str) -> Result<felix_uring_catalog::auth::Credential, String> {
     let text = text.trim_start_matches('\u{feff}').trim();
     not_empty(text.strip_prefix("Bearer ").unwrap_or(text))
-        .map(|it| felix_uring_protocol::auth::Credential::new(&it))
+        .map(|it| felix_uring_catalog::auth::Credential::new(&it))
 }
 
 fn not_empty(text: &str) -> Result<String, String> {

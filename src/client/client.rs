@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardKind;
 use felix_uring_protocol::wire::client::messages::{
     OwnedKind, ShardOwners, ShardOwnersView, StartAt, Subscribe, Topology, TopologyView,

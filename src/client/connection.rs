@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use felix_uring_protocol::catalog::{HostPort, MAX_SHARDS};
+use felix_uring_protocol::host_port::HostPort;
+use felix_uring_protocol::limits::MAX_STREAM_SHARDS;
 use felix_uring_protocol::wire::client::messages::{Auth, AuthOk, EventStreamHello, Subscribed};
 use felix_uring_protocol::wire::client::{
     Frame, FrameReader, Message, ReadEvent, ReadLimits, ToClient,
@@ -223,7 +224,7 @@ impl Connection {
 
     /// The caller holds a permit of `subscribes`.
     pub(crate) async fn subscribe(&self, request: Bytes) -> Attempt<Subscription> {
-        let count = (self.subscriptions.get() + 1).min(MAX_SHARDS as u32);
+        let count = (self.subscriptions.get() + 1).min(MAX_STREAM_SHARDS as u32);
         self.subscriptions.set(count);
         // quinn tells the broker of a higher limit only once it has risen by an eighth.
         self.quic

@@ -71,6 +71,26 @@ impl Hasher for NameHasher {
     }
 }
 
+/// The state with which [`fnv1a`] begins.
+pub const FNV_OFFSET: u64 = 0xCBF2_9CE4_8422_2325;
+
+/// Goes on with the 64-bit FNV-1a `hash` over `bytes`.
+#[inline]
+pub fn fnv1a(mut hash: u64, bytes: &[u8]) -> u64 {
+    for byte in bytes {
+        hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01B3);
+    }
+    hash
+}
+
+/// Spreads every input bit over the whole word (the finaliser of splitmix64).
+#[inline]
+pub fn mix(mut hash: u64) -> u64 {
+    hash = (hash ^ (hash >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    hash = (hash ^ (hash >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+    hash ^ (hash >> 31)
+}
+
 #[cfg(test)]
 mod tests {
     #[test]

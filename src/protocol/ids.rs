@@ -7,7 +7,7 @@ use std::fmt;
 use std::hash::{BuildHasher, BuildHasherDefault};
 use std::sync::Arc;
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use crate::hash::NameHasher;
 use crate::limits::MAX_NAME_BYTES;
@@ -301,6 +301,83 @@ number_id!(
     CorrelationId,
     u64
 );
+
+/// A stream or a cache. Displayed as in etcd's keys: `stream/t1/default/orders`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Name {
+    /// Whether it is a stream or a cache.
+    pub kind: ShardKind,
+    /// Its tenant.
+    pub tenant: TenantId,
+    /// Its namespace.
+    pub namespace: Namespace,
+    /// Its name in that namespace.
+    pub name: StreamName,
+}
+
+impl Name {
+    /// The stream or cache that `shard` belongs to.
+    pub fn of(shard: &ShardId) -> Self {
+        Self {
+            kind: shard.kind,
+            tenant: shard.tenant.clone(),
+            namespace: shard.namespace.clone(),
+            name: shard.name.clone(),
+        }
+    }
+
+    /// Its shard with that number.
+    pub fn shard(&self, shard: u32) -> ShardId {
+        ShardId {
+            kind: self.kind,
+            tenant: self.tenant.clone(),
+            namespace: self.namespace.clone(),
+            name: self.name.clone(),
+            shard,
+        }
+    }
+
+    /// Parses the displayed form.
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut parts = text.split('/');
+        let mut next = || percent_decode_str(parts.next()?).decode_utf8().ok();
+        let name = Self {
+            kind: match &*next()? {
+                "stream" => ShardKind::Stream,
+                "cache" => ShardKind::Cache,
+                _ => return None,
+            },
+            tenant: TenantId::new(&next()?).ok()?,
+            namespace: Namespace::new(&next()?).ok()?,
+            name: StreamName::new(&next()?).ok()?,
+        };
+        parts.next().is_none().then_some(name)
+    }
+
+    /// Parses `stream/t1/default/orders/17`, or the admin port's form `stream:t1/default/orders#17`.
+    pub fn parse_shard(text: &str) -> Option<ShardId> {
+        if let Some((kind @ ("stream" | "cache"), rest)) = text.split_once(':') {
+            let (name, number) = rest.rsplit_once('#')?;
+            let name = Self::parse(&format!("{kind}/{}", name.replace('%', "%25")))?;
+            return Some(name.shard(number.parse().ok()?));
+        }
+        let (name, number) = text.rsplit_once('/')?;
+        Some(Self::parse(name)?.shard(number.parse().ok()?))
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.kind.word())?;
+        [
+            self.tenant.as_str(),
+            self.namespace.as_str(),
+            self.name.as_str(),
+        ]
+        .iter()
+        .try_for_each(|part| write!(f, "/{}", utf8_percent_encode(part, ESCAPED)))
+    }
+}
 
 #[cfg(test)]
 mod tests {

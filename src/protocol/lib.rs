@@ -1,6 +1,6 @@
-//! What a broker says and decides: names and limits, both wire formats, the catalog, tokens, and the state machines.
+//! What brokers and clients say to each other: names, limits and both wire formats.
 //!
-//! Nothing here opens a socket or starts a thread, and the only files that it reads are those of a catalog.
+//! Nothing here opens a socket or a file, or starts a thread.
 //!
 //! This package is internal to `felix-uring`, which exports what users need of it. It may change in any release.
 //!
@@ -41,26 +41,15 @@ macro_rules! named_enum {
     };
 }
 
-pub mod auth;
-#[doc(hidden)]
-pub mod backup;
-#[doc(hidden)]
-pub mod catalog;
-mod hash;
-#[doc(hidden)]
+pub mod hash;
 pub mod home;
+pub mod host_port;
 pub mod ids;
 pub mod limits;
-#[doc(hidden)]
-#[allow(
-    rustdoc::private_intra_doc_links,
-    reason = "read with `--document-private-items`"
-)]
-pub mod machines;
-mod permission;
-#[doc(hidden)]
+pub mod permission;
+#[allow(missing_docs, reason = "not part of the documented library")]
 pub mod stall;
-mod time;
+pub mod time;
 pub mod tls_refusal;
 pub mod units;
 pub mod version;

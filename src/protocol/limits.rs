@@ -5,6 +5,9 @@
 
 /// Longest tenant, namespace, stream or cache name, in bytes: the `str` bound of the internal wire.
 pub const MAX_NAME_BYTES: usize = 512;
+
+/// Most shards of one stream or cache.
+pub const MAX_STREAM_SHARDS: u64 = 16_384;
 /// Longest `str` on the internal wire, in bytes.
 pub const MAX_STR_BYTES: usize = 512;
 /// Longest credential on the internal wire, in bytes.
@@ -34,9 +37,11 @@ pub const MAX_PRODUCERS_PER_CORE: usize = 65_536;
 /// Bytes of what earlier leaders wrote to a shard that are searched for a producer's first batch.
 pub const FIRST_BATCH_SEARCH_BYTES: u64 = 256 << 20;
 /// Records that earlier leaders wrote within this time are searched even beyond `FIRST_BATCH_SEARCH_BYTES`.
-pub(crate) const FIRST_BATCH_SEARCH_TIME: std::time::Duration = std::time::Duration::from_secs(120);
+#[doc(hidden)]
+pub const FIRST_BATCH_SEARCH_TIME: std::time::Duration = std::time::Duration::from_secs(120);
 /// How long after its last batch a producer is remembered whatever retention trims.
-pub(crate) const PRODUCER_LIFE: std::time::Duration = std::time::Duration::from_secs(24 * 3600);
+#[doc(hidden)]
+pub const PRODUCER_LIFE: std::time::Duration = std::time::Duration::from_secs(24 * 3600);
 
 /// Memory the keys of one core's stream state may take; commits with further keys are refused.
 pub const STATE_INDEX_BYTES_PER_CORE: usize = 1 << 30;

@@ -10,13 +10,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::guard::{Grace, Guard, Identity, Limits};
-use felix_uring_protocol::catalog::layout::Layout;
-use felix_uring_protocol::catalog::pin::pin;
-use felix_uring_protocol::catalog::{Catalog, RouteTable};
+use felix_uring_catalog::guard::{Grace, Guard, Identity, Limits};
+use felix_uring_catalog::layout::Layout;
+use felix_uring_catalog::pin::pin;
+use felix_uring_catalog::{Catalog, RouteTable};
+use felix_uring_machines::MonoTime;
 use felix_uring_protocol::home::{expand_in, relative_data_dir};
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
-use felix_uring_protocol::machines::MonoTime;
 
 use super::random::Choices;
 

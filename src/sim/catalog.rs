@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::policy::Quotas;
-use felix_uring_protocol::catalog::queue::{FileKeys, QueueSettings};
-use felix_uring_protocol::catalog::{
+use felix_uring_catalog::policy::Quotas;
+use felix_uring_catalog::queue::{FileKeys, QueueSettings};
+use felix_uring_catalog::{
     Catalog, CatalogDraft, Consistency, DraftAssignment, DraftKey, DraftNode, DraftSharded,
     DraftTenant, core_of, parse_catalog,
 };
+use felix_uring_machines::replication::ReplicaView;
 use felix_uring_protocol::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
-use felix_uring_protocol::machines::replication::ReplicaView;
 use felix_uring_protocol::wire::internal::ShardRef;
 
 use super::log::SimLog;
@@ -378,7 +378,7 @@ fn draft(catalog: &SimCatalog, version: usize) -> CatalogDraft {
 
 #[cfg(test)]
 mod tests {
-    use felix_uring_protocol::catalog::check_transition;
+    use felix_uring_catalog::check_transition;
 
     use super::*;
 

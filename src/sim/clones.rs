@@ -7,17 +7,17 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use felix_uring_protocol::catalog::Consistency;
-use felix_uring_protocol::ids::{Generation, NodeId, Offset};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::replication::follower::FollowerRequest;
-use felix_uring_protocol::machines::replication::leader::{
+use felix_uring_catalog::Consistency;
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::replication::follower::FollowerRequest;
+use felix_uring_machines::replication::leader::{
     Answered, Ask, AskId, Fetched, FollowerIdx, LogStart, MajorityAlone, RebuildSlots, ShardEvent,
     ShardLeader, ShardSpec, ShipLimits,
 };
-use felix_uring_protocol::machines::replication::{
+use felix_uring_machines::replication::{
     FollowerLog, LogState, ReplicaLog, ReplicaView, ReplicateBody,
 };
+use felix_uring_protocol::ids::{Generation, NodeId, Offset};
 use felix_uring_protocol::wire::internal::Payloads;
 
 use super::random::Choices;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use felix_uring_protocol::machines::group::{GroupOp, GroupRefusal, GroupReply, Poll};
+use felix_uring_machines::group::{GroupOp, GroupRefusal, GroupReply, Poll};
 
 use super::core::CoreInput;
 use super::env::{CoreAt, Env};

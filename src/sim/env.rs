@@ -251,12 +251,9 @@ pub struct Env {
 impl Env {
     /// The core of `node` that owns the shard.
     pub(crate) fn core_of(&self, node: usize, shard: usize) -> usize {
-        felix_uring_protocol::catalog::core_of(
-            &self.catalog.shards[shard].id,
-            self.cores(node) as u16,
-        )
-        .0
-        .into()
+        felix_uring_catalog::core_of(&self.catalog.shards[shard].id, self.cores(node) as u16)
+            .0
+            .into()
     }
 
     pub(crate) fn cores(&self, node: usize) -> usize {

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::Catalog;
-use felix_uring_protocol::catalog::guard::{Grace, Guard, Limits, Stored};
-use felix_uring_protocol::machines::MonoTime;
+use felix_uring_catalog::Catalog;
+use felix_uring_catalog::guard::{Grace, Guard, Limits, Stored};
+use felix_uring_machines::MonoTime;
 
 use super::core::CoreInput;
 use super::env::Env;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::cache::Operation;
+use felix_uring_machines::cache::Operation;
 use felix_uring_protocol::wire::internal::Payloads;
 
 use super::core::{CoreInput, Work};

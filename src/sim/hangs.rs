@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::etcd::values::Intent;
-use felix_uring_protocol::machines::MonoTime;
+use felix_uring_catalog::etcd::values::Intent;
+use felix_uring_machines::MonoTime;
 use felix_uring_protocol::stall::{DiskPace, StallDetector};
 
 use super::catalog::node_index;

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use felix_uring_protocol::machines::replication::leader::HaltReason;
+use felix_uring_machines::replication::leader::HaltReason;
 
 use super::catalog::Acknowledge;
 use super::core::logs_of_shard;

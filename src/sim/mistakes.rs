@@ -4,7 +4,7 @@
 //! compared by [`check_transition`] and [`check_accepted`]. If a broker accepts the file, its cores get it and the
 //! checker reports a violation.
 
-use felix_uring_protocol::catalog::{check_accepted, check_transition};
+use felix_uring_catalog::{check_accepted, check_transition};
 use felix_uring_protocol::ids::{Generation, ShardId};
 
 use super::catalog::Assignment;

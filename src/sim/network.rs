@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::handshake::CloseCause;
+use felix_uring_machines::handshake::CloseCause;
 use felix_uring_protocol::wire::internal::ExtensionKind;
 
 use super::env::{CoreAt, Env, Event, Fault};

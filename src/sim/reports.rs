@@ -5,9 +5,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use felix_uring_protocol::machines::replication::leader::{
-    Report, ReportGate, ReportId, Submitted,
-};
+use felix_uring_machines::replication::leader::{Report, ReportGate, ReportId, Submitted};
 
 use super::catalog::Acknowledge;
 use super::core::CoreInput;

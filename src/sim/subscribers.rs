@@ -1,8 +1,8 @@
 //! Subscribers of the streams. Each connects to a random core, usually of its shard's leader, and some are slow.
 //! When a subscription ends, the subscriber reconnects. Once faults have stopped, all read to the end.
 
+use felix_uring_machines::subscription::{EndReason, Ended, StartRefusal};
 use felix_uring_protocol::ids::Offset;
-use felix_uring_protocol::machines::subscription::{EndReason, Ended, StartRefusal};
 use felix_uring_protocol::wire::client::messages::{CursorErrorReason, StartAt};
 use felix_uring_protocol::wire::client::{Answer, ToClient};
 

@@ -4,13 +4,14 @@
 
 use std::sync::Arc;
 
+use felix_uring_catalog::policy::Quotas;
+
 use super::catalog::TENANTS;
 use super::core::CoreInput;
 use super::env::Env;
 use super::random::Choices;
 use super::workload::Request;
 use super::world::World;
-use felix_uring_protocol::catalog::policy::Quotas;
 
 /// The first id of the requests that this module makes.
 const FIRST_ID: u64 = 1 << 21;

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::queue::{GroupOrder, QueueSettings, set_queue};
-use felix_uring_protocol::machines::group::{GroupOp, GroupReply, SeekTo};
+use felix_uring_catalog::queue::{GroupOrder, QueueSettings, set_queue};
+use felix_uring_machines::group::{GroupOp, GroupReply, SeekTo};
 
 use super::consumers::{GROUPS, GroupAt, group_name, poll};
 use super::env::{CoreAt, Env};

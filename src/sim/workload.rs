@@ -5,10 +5,10 @@ use std::num::NonZeroU64;
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
-use felix_uring_protocol::auth::{MintRequest, SigningKey, mint};
-use felix_uring_protocol::machines::cache::{CacheRequest, Operation};
-use felix_uring_protocol::machines::forward::ForwardOp;
-use felix_uring_protocol::machines::stream::COMMIT_VERSION;
+use felix_uring_catalog::auth::{MintRequest, SigningKey, mint};
+use felix_uring_machines::cache::{CacheRequest, Operation};
+use felix_uring_machines::forward::ForwardOp;
+use felix_uring_machines::stream::COMMIT_VERSION;
 use felix_uring_protocol::wire::internal::{Credential, Payloads};
 
 use super::catalog::{Shard, TENANTS};

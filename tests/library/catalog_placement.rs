@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use felix_uring::catalog::{Catalog, NodeIdx, RouteTable, parse_catalog, rank_nodes};
 use felix_uring::ids::{Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId};
-use felix_uring_protocol::catalog::core_of;
+use felix_uring_catalog::core_of;
 
 fn shard(shard: u32) -> ShardId {
     ShardId {

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::cache::record::RecordFault;
-use felix_uring_protocol::machines::cache::{
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::cache::record::RecordFault;
+use felix_uring_machines::cache::{
     Applied, CacheIndex, CacheLog, Compaction, CompactionLimits, CompactionStep, Copy, LogIndex,
     Lookup, Staged, Written,
 };

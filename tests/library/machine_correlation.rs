@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use felix_uring::ids::CorrelationId;
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::correlation::{AnswerShape, Completion, Family, Slots};
-use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::correlation::{AnswerShape, Completion, Family, Slots};
+use felix_uring_machines::outcome::PeerCode;
 use proptest::prelude::*;
 
 const OK: AnswerShape = AnswerShape::ForwardPublishOk;

@@ -4,9 +4,9 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use felix_uring::ids::{Generation, NodeId, Offset};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::forward::{Forward, ForwardLimits, ForwardOp, Step};
-use felix_uring_protocol::machines::outcome::{
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::forward::{Forward, ForwardLimits, ForwardOp, Step};
+use felix_uring_machines::outcome::{
     Appended, ForwardKind, NotLeader, NotSentCause, Outcome, PeerCode, PeerError, Refused,
     RetryClass, SendResult, Target, UnknownCause,
 };

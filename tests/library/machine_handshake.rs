@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use felix_uring::ids::{CorrelationId, NodeId};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::backoff::Severity;
-use felix_uring_protocol::machines::correlation::AnswerShape;
-use felix_uring_protocol::machines::handshake::{
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::backoff::Severity;
+use felix_uring_machines::correlation::AnswerShape;
+use felix_uring_machines::handshake::{
     CloseCause, CloseReason, DiallerHandshake, DiallerStep, HELLO_CORRELATION, HandshakeFailure,
     Incoming, ListenerAction, ListenerHandshake, PeerIdentity, StreamPlace,
 };
-use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_machines::outcome::PeerCode;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 

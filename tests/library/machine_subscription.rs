@@ -3,12 +3,12 @@
 use felix_uring::ids::{Generation, NodeId, Offset};
 use felix_uring::wire::client::answers::CursorErrorReason;
 use felix_uring::wire::client::{Answer, ClientOffer, Request, ShardOwner};
-use felix_uring_protocol::machines::client_session::{
+use felix_uring_machines::client_session::{
     EventStreamEnd, cursor_error, event_stream_end, subscribed,
 };
-use felix_uring_protocol::machines::outcome::Target;
-use felix_uring_protocol::machines::subscription::Ended;
-use felix_uring_protocol::machines::subscription::{
+use felix_uring_machines::outcome::Target;
+use felix_uring_machines::subscription::Ended;
+use felix_uring_machines::subscription::{
     Delivery, EndReason, Readable, StartPosition, StartRefusal, Subscription, SubscriptionLimits,
     SubscriptionStep,
 };

@@ -63,8 +63,8 @@ fn paths(text: &str) -> Vec<Vec<String>> {
     paths
 }
 
-/// The absolute form of a path written in `module`. The packages' modules have distinct names, so every
-/// package counts as `crate`.
+/// The absolute form of a path written in `module`. The modules of these packages have distinct names, so each of them
+/// counts as `crate`.
 fn resolve<'a>(module: &[&'a str], path: &'a [String]) -> Vec<&'a str> {
     let mut full = module.to_vec();
     for segment in path {
@@ -186,9 +186,9 @@ fn every_module_is_on_the_map_and_uses_only_those_below_it() {
 fn an_import_against_the_map_is_found() {
     let map = documented_order("## Modules");
     for (module, path, count) in [
-        ("catalog::guard", "crate::machines::MonoTime", 1),
-        ("machines::quota", "crate::catalog::Quotas", 0),
-        ("machines::quota", "crate::auth::Grant", 1),
+        ("ids", "crate::wire::routing::Routing", 1),
+        ("wire::client", "crate::ids::Offset", 0),
+        ("ids", "crate::permission::Action", 1),
         ("event_loop::turn", "crate::admin::SharedState", 1),
         ("event_loop::turn", "super::super::quic::ConnId", 1),
         ("host", "crate::quic::Pump", 0),

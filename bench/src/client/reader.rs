@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use felix_uring_client::{Attempt, Client, Connection, Dialler, Fault, Subscription, encode};
-use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Namespace, ShardKind, StreamName, TenantId};
 use felix_uring_protocol::wire::client::messages::{
     OwnedKind, ShardOwners, ShardOwnersView, StartAt, StreamShards, StreamShardsView, Topology,

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
-use felix_uring_protocol::auth::{MintRequest, mint};
+use felix_uring_catalog::auth::{MintRequest, mint};
 use felix_uring_server::local_cluster::{
     Cluster, EtcdSpec, KEY_ID, NAMESPACE, ShardedSpec, open_or_create_signing_key,
 };

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use felix_uring_protocol::catalog::NameMap;
-use felix_uring_protocol::machines::prefetch;
+use felix_uring_catalog::NameMap;
+use felix_uring_machines::prefetch;
 
 use super::ranges::RangeSet;
 

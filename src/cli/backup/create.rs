@@ -7,10 +7,11 @@ use std::path::Path;
 use std::time::Instant;
 
 use clap::Args;
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::policy::format_time;
-use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::policy::format_time;
+use felix_uring_machines::replication::types::logs_of;
+use felix_uring_protocol::ids::Name;
 use serde_json::json;
 
 use super::directory::{Directory, Stock};

@@ -13,10 +13,11 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_machines::replication::types::logs_of;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{NodeId, ShardId, ShardKind};
-use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::wire::internal::{BackupAnswer, BackupOp, ReplicaLog};
 use storage_uring::segment_pool::free_bytes;
 

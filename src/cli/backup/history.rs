@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use felix_uring_protocol::backup::last_of_use;
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::values::Id;
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::etcd::values::Id;
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_machines::backup::last_of_use;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardKind;
 
 use super::directory::{Directory, Files, Stock};

@@ -16,7 +16,7 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use felix_uring_protocol::backup as format;
+use felix_uring_machines::backup as format;
 use felix_uring_server::config::PeerArgs;
 
 use super::exit::{CommandError, Exit, output_error};

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::NodeId;
 
 use super::format::{BrokerFacts, Gap, full_access_digest};

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use felix_uring_catalog::HostPort;
+use felix_uring_catalog::auth::Credential;
 use felix_uring_client::{Client, Dialler, Fault};
-use felix_uring_protocol::auth::Credential;
-use felix_uring_protocol::catalog::HostPort;
 use felix_uring_protocol::limits::MAX_CREDENTIAL_BYTES;
 use felix_uring_protocol::wire::client::messages::Auth;
 use felix_uring_protocol::wire::client::{ErrorCode, Features, Flags};

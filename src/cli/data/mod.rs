@@ -24,7 +24,7 @@ mod worker;
 use std::io::Write;
 
 use clap::Subcommand;
-use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardKind;
 
 use super::exit::{CommandError, Exit};

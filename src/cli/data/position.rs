@@ -3,9 +3,9 @@
 use std::ops::Range;
 use std::str::FromStr;
 
+use felix_uring_catalog::etcd::removal::OFFSET_STEP;
 use felix_uring_client::{Client, Fault, request};
-use felix_uring_protocol::backup::is_first_offset;
-use felix_uring_protocol::catalog::etcd::removal::OFFSET_STEP;
+use felix_uring_machines::backup::is_first_offset;
 use felix_uring_protocol::wire::client::messages::{OffsetForTime, OffsetValue, StreamRecords};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;

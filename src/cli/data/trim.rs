@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
 use clap::Args;
+use felix_uring_catalog::policy::format_time;
 use felix_uring_client::{Client, request};
-use felix_uring_protocol::catalog::policy::format_time;
 use felix_uring_protocol::wire::client::later::{self, FullDiskTrimOk, TrimBefore};
 use felix_uring_protocol::wire::client::messages::{GroupDeadLetterList, GroupDeadLetters};
 use felix_uring_server::logging::one_line;

@@ -6,8 +6,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, ValueEnum};
+use felix_uring_catalog::etcd::view::View;
 use felix_uring_engine::event_loop::shard_of;
-use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_server::lifecycle::identity::membership;
 use storage_uring::offline::{Editor, Keep, Reader};

@@ -4,11 +4,11 @@
 
 use std::path::Path;
 
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::guard::Identity;
 use felix_uring_engine::event_loop::shard_of;
-use felix_uring_protocol::backup::start_after_deletion;
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::guard::Identity;
+use felix_uring_machines::backup::start_after_deletion;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_server::lifecycle::identity::{files, membership};
 use storage_uring::LogName;

@@ -3,11 +3,11 @@
 //! Their digests are stored in the tenant's value in etcd, and move to the cluster's when the tenant is removed. Older
 //! releases preserve the field.
 
-use felix_uring_protocol::backup::digest;
-use felix_uring_protocol::catalog::etcd::later_fields::REMOVED_KEYS;
-use felix_uring_protocol::catalog::etcd::values::{Cluster, Id, PublicKey, TenantKeys, Unknown};
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::policy::format_time;
+use felix_uring_catalog::etcd::later_fields::REMOVED_KEYS;
+use felix_uring_catalog::etcd::values::{Cluster, Id, PublicKey, TenantKeys, Unknown};
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::policy::format_time;
+use felix_uring_machines::backup::digest;
 use felix_uring_protocol::ids::TenantId;
 
 /// Beyond these numbers the oldest digests are forgotten. The cluster's value is sent with every write to etcd.

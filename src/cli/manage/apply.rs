@@ -7,11 +7,11 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
-use felix_uring_protocol::catalog::etcd::import::{Declarations, WrittenKeys};
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::values::{ClusterState, Spec, TenantKeys};
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::queue::{queue_of_spec, set_queue};
+use felix_uring_catalog::etcd::import::{Declarations, WrittenKeys};
+use felix_uring_catalog::etcd::values::{ClusterState, Spec, TenantKeys};
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::queue::{queue_of_spec, set_queue};
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::TenantId;
 
 use super::brokers::Admins;

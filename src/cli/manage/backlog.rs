@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::queue::QueueSettings;
 use felix_uring_engine::shared::backlog::{BacklogQuestion, ShardBacklog};
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::queue::QueueSettings;
+use felix_uring_protocol::ids::Name;
 use serde::Deserialize;
 
 use super::brokers::Admins;

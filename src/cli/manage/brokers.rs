@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
 use clap::Args;
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::member::Trouble;
-use felix_uring_protocol::catalog::etcd::rebalance::Sizes;
-use felix_uring_protocol::catalog::etcd::store::Revision;
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::etcd::member::Trouble;
+use felix_uring_catalog::etcd::rebalance::Sizes;
+use felix_uring_catalog::etcd::store::Revision;
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_server::admin::AdminClient;
 use felix_uring_server::admin::health::items;

@@ -7,10 +7,10 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_uring_catalog::HostPort;
+use felix_uring_catalog::etcd::health::Attention;
+use felix_uring_catalog::etcd::view::View;
 use felix_uring_client::any_local;
-use felix_uring_protocol::catalog::HostPort;
-use felix_uring_protocol::catalog::etcd::health::Attention;
-use felix_uring_protocol::catalog::etcd::view::View;
 use felix_uring_protocol::ids::NodeId;
 use felix_uring_server::tls::served::{ClientTrust, ServedCertificate, unverified_client_config};
 use futures_util::future::select_ok;

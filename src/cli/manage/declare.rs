@@ -4,16 +4,17 @@ use std::io::Write;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, value_parser};
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::store::Step;
-use felix_uring_protocol::catalog::etcd::values::{
-    Cluster, ClusterState, Id, MAX_SHARDS, Spec, Unknown,
-};
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::queue::queue_of_spec;
-use felix_uring_protocol::catalog::{self, Consistency};
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::store::Step;
+use felix_uring_catalog::etcd::values::MAX_SHARDS;
+use felix_uring_catalog::etcd::values::{Cluster, ClusterState, Id, Spec, Unknown};
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::queue::queue_of_spec;
+use felix_uring_catalog::{self as catalog, Consistency};
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, ShardKind, TenantId};
 use felix_uring_protocol::limits::MAX_RETENTION_BYTES;
+use felix_uring_protocol::limits::MAX_STREAM_SHARDS;
 use felix_uring_protocol::units::parse_size;
 use felix_uring_protocol::wire::routing::Routing;
 
@@ -204,7 +205,7 @@ pub(crate) struct Create {
     #[command(flatten)]
     declaration: Declaration,
     /// How many shards; fixed for the life of the name. Give a busy one a multiple of the data cores of all brokers
-    #[arg(long, value_name = "N", default_value_t = 1, conflicts_with = "jwks_file", value_parser = value_parser!(u32).range(1..=catalog::MAX_SHARDS as i64))]
+    #[arg(long, value_name = "N", default_value_t = 1, conflicts_with = "jwks_file", value_parser = value_parser!(u32).range(1..=MAX_STREAM_SHARDS as i64))]
     shards: u32,
     /// How a key finds its shard of a stream; fixed for the life of the name
     #[arg(long, default_value = "modulo", conflicts_with = "jwks_file", value_parser = one_of([("modulo", Routing::Modulo), ("jump_hash", Routing::JumpHash)]))]

@@ -2,10 +2,10 @@
 
 use std::io::Write;
 
-use felix_uring_protocol::catalog::etcd::export::declarations_to_toml;
-use felix_uring_protocol::catalog::etcd::import::Declarations;
-use felix_uring_protocol::catalog::etcd::key::Key;
-use felix_uring_protocol::catalog::etcd::values::ClusterState;
+use felix_uring_catalog::etcd::export::declarations_to_toml;
+use felix_uring_catalog::etcd::import::Declarations;
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::values::ClusterState;
 use serde_json::json;
 
 use super::Result;

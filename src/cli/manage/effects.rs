@@ -6,10 +6,10 @@ use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::guard::Limits;
 use felix_uring_engine::shared::backlog::BacklogQuestion;
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::guard::Limits;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardKind;
 use felix_uring_server::admin::health::items;
 use serde_json::Value;

@@ -4,12 +4,12 @@ use std::io::Write;
 
 use bytesize::ByteSize;
 use clap::Args;
-use felix_uring_protocol::catalog::etcd::export::format_age;
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::values::TenantKeys;
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::policy::format_time;
-use felix_uring_protocol::catalog::queue::queue_of_spec;
+use felix_uring_catalog::etcd::export::format_age;
+use felix_uring_catalog::etcd::values::TenantKeys;
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::policy::format_time;
+use felix_uring_catalog::queue::queue_of_spec;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardKind;
 use serde_json::{Value, json};
 

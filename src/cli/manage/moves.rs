@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::io::Write;
 
 use clap::{ArgGroup, Args};
-use felix_uring_protocol::catalog::etcd::key::Key;
-use felix_uring_protocol::catalog::etcd::shard::{Goal, Replica, ShardState, min_in_sync};
-use felix_uring_protocol::catalog::etcd::store::Step;
-use felix_uring_protocol::catalog::etcd::values::{ClusterState, Intent, Node};
-use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::shard::{Goal, Replica, ShardState, min_in_sync};
+use felix_uring_catalog::etcd::store::Step;
+use felix_uring_catalog::etcd::values::{ClusterState, Intent, Node};
+use felix_uring_catalog::etcd::view::{Versioned, View};
 use felix_uring_protocol::ids::{NodeId, ShardId};
 
 use super::Result;

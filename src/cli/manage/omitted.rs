@@ -5,9 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use felix_uring_protocol::catalog::Consistency;
-use felix_uring_protocol::catalog::etcd::values::{Spec, TenantKeys};
-use felix_uring_protocol::catalog::queue::{queue_of_spec, set_queue};
+use felix_uring_catalog::Consistency;
+use felix_uring_catalog::etcd::values::{Spec, TenantKeys};
+use felix_uring_catalog::queue::{queue_of_spec, set_queue};
 
 /// One table of the file.
 pub(super) struct Table<'a> {

@@ -4,11 +4,12 @@ use std::cell::OnceCell;
 use std::io::Write;
 
 use clap::Args;
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::shard::{ShardState, min_in_sync};
-use felix_uring_protocol::catalog::etcd::store::Step;
-use felix_uring_protocol::catalog::etcd::values::{ClusterState, Intent};
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::shard::{ShardState, min_in_sync};
+use felix_uring_catalog::etcd::store::Step;
+use felix_uring_catalog::etcd::values::{ClusterState, Intent};
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 
 use super::Result;

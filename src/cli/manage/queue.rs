@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
-use felix_uring_protocol::catalog::etcd::key::Key;
-use felix_uring_protocol::catalog::etcd::store::{Change, Step};
-use felix_uring_protocol::catalog::etcd::values::Spec;
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::queue::{
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::store::{Change, Step};
+use felix_uring_catalog::etcd::values::Spec;
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::queue::{
     GroupOrder, MAX_ATTEMPTS, QueueSettings, WORK_QUEUES, parse_delay, parse_timeout,
     queue_of_spec, set_queue,
 };

@@ -5,14 +5,15 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
-use felix_uring_protocol::catalog::Consistency;
-use felix_uring_protocol::catalog::etcd::dormant::{REMOVAL_GRACE, RESTORES};
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::shard::{ShardState, min_in_sync};
-use felix_uring_protocol::catalog::etcd::store::{Change, Step};
-use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Gone, Id};
-use felix_uring_protocol::catalog::etcd::view::{Snapshot, View};
-use felix_uring_protocol::catalog::guard::Limits;
+use felix_uring_catalog::Consistency;
+use felix_uring_catalog::etcd::dormant::{REMOVAL_GRACE, RESTORES};
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::shard::{ShardState, min_in_sync};
+use felix_uring_catalog::etcd::store::{Change, Step};
+use felix_uring_catalog::etcd::values::{Cluster, ClusterState, Gone, Id};
+use felix_uring_catalog::etcd::view::{Snapshot, View};
+use felix_uring_catalog::guard::Limits;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use serde::Deserialize;
 
@@ -436,7 +437,7 @@ impl Recover {
 
 #[cfg(test)]
 mod tests {
-    use felix_uring_protocol::catalog::etcd::store::Entry;
+    use felix_uring_catalog::etcd::store::Entry;
 
     use super::*;
 

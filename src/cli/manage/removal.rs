@@ -5,12 +5,13 @@ use std::io::Write;
 use std::sync::Once;
 
 use clap::Args;
-use felix_uring_protocol::catalog::etcd::dormant::{Kept, REMOVAL_GRACE};
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::store::{Change, Step};
-use felix_uring_protocol::catalog::etcd::values::{ClusterState, Gone, Spec, TenantKeys, Unknown};
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::policy::format_time;
+use felix_uring_catalog::etcd::dormant::{Kept, REMOVAL_GRACE};
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::store::{Change, Step};
+use felix_uring_catalog::etcd::values::{ClusterState, Gone, Spec, TenantKeys, Unknown};
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::policy::format_time;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::TenantId;
 
 use super::brokers::Admins;

@@ -7,15 +7,16 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::Consistency;
-use felix_uring_protocol::catalog::etcd::dormant::{RESTORES, Restore, RestoreTarget, require_all};
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::placement::Placer;
-use felix_uring_protocol::catalog::etcd::shard::{ShardState, min_in_sync};
-use felix_uring_protocol::catalog::etcd::store::Step;
-use felix_uring_protocol::catalog::etcd::values::{ClusterState, Gone, Spec, TenantKeys};
-use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
-use felix_uring_protocol::catalog::queue::{WORK_QUEUES, queue_of_spec};
+use felix_uring_catalog::Consistency;
+use felix_uring_catalog::etcd::dormant::{RESTORES, Restore, RestoreTarget, require_all};
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::placement::Placer;
+use felix_uring_catalog::etcd::shard::{ShardState, min_in_sync};
+use felix_uring_catalog::etcd::store::Step;
+use felix_uring_catalog::etcd::values::{ClusterState, Gone, Spec, TenantKeys};
+use felix_uring_catalog::etcd::view::{Versioned, View};
+use felix_uring_catalog::queue::{WORK_QUEUES, queue_of_spec};
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, NodeId, TenantId};
 use felix_uring_server::etcd;
 
@@ -360,7 +361,7 @@ fn place(view: &View, name: &Name, spec: &Spec) -> Vec<Vec<NodeId>> {
 
 #[cfg(test)]
 mod tests {
-    use felix_uring_protocol::catalog::etcd::values::{Cluster, Id};
+    use felix_uring_catalog::etcd::values::{Cluster, Id};
     use felix_uring_server::etcd::{Settings, Url};
     use felix_uring_server::local_cluster::{EtcdSpec, LocalEtcd};
     use serde_json::{Value, json};

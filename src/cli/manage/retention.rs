@@ -1,9 +1,9 @@
 //! Judges a change of retention by the limits that take effect, which may be the brokers' defaults.
 
 use bytesize::ByteSize;
-use felix_uring_protocol::catalog::etcd::export::format_age;
-use felix_uring_protocol::catalog::etcd::values::Spec;
-use felix_uring_protocol::catalog::guard::Limits;
+use felix_uring_catalog::etcd::export::format_age;
+use felix_uring_catalog::etcd::values::Spec;
+use felix_uring_catalog::guard::Limits;
 
 pub(crate) fn limits_of(spec: &Spec) -> Limits {
     Limits {

@@ -12,15 +12,14 @@ use serde_json::{Value, json};
 
 use super::Result;
 use super::brokers::{behind, has_gone_back, statuses, use_client};
-pub(super) use felix_uring_protocol::catalog::etcd::health::names;
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::member::Trouble;
-use felix_uring_protocol::catalog::etcd::shard::{Goal, ShardState};
-use felix_uring_protocol::catalog::etcd::store::{
-    Body, Change, Request, Revision, Step, StoreError,
-};
-use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Intent};
-use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
+pub(super) use felix_uring_catalog::etcd::health::names;
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::member::Trouble;
+use felix_uring_catalog::etcd::shard::{Goal, ShardState};
+use felix_uring_catalog::etcd::store::{Body, Change, Request, Revision, Step, StoreError};
+use felix_uring_catalog::etcd::values::{Cluster, ClusterState, Intent};
+use felix_uring_catalog::etcd::view::{Versioned, View};
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_server::etcd;
 use felix_uring_server::logging::one_line;

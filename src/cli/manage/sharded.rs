@@ -3,13 +3,14 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-use felix_uring_protocol::catalog::Consistency;
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::shard::{Goal, ShardState};
-use felix_uring_protocol::catalog::etcd::store::Step;
-use felix_uring_protocol::catalog::etcd::values::{Intent, Spec};
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::queue::{group_warning, queue_of_spec};
+use felix_uring_catalog::Consistency;
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::shard::{Goal, ShardState};
+use felix_uring_catalog::etcd::store::Step;
+use felix_uring_catalog::etcd::values::{Intent, Spec};
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::queue::{group_warning, queue_of_spec};
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, ShardId};
 
 use super::backlog::note_refusals;

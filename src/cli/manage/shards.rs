@@ -5,9 +5,9 @@ use std::io::Write;
 
 use bytesize::ByteSize;
 use clap::Args;
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::values::Node;
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::etcd::values::Node;
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::NodeId;
 use serde::Deserialize;
 use serde_json::json;
@@ -80,7 +80,7 @@ impl Shards {
 
 /// The number of data cores with which a broker last registered. The earliest releases register none.
 pub(super) fn registered_cores(node: &Node) -> Option<u64> {
-    felix_uring_protocol::catalog::etcd::later_fields::CORES.get(&node.unknown)
+    felix_uring_catalog::etcd::later_fields::CORES.get(&node.unknown)
 }
 
 /// Says why `name` keeps its number of shards and its routing, and what to do instead.

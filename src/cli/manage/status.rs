@@ -6,12 +6,12 @@ use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use felix_uring_protocol::catalog::etcd::health::Attention;
-use felix_uring_protocol::catalog::etcd::member::Trouble;
-use felix_uring_protocol::catalog::etcd::shard::ShardState;
-use felix_uring_protocol::catalog::etcd::store::StoreError;
-use felix_uring_protocol::catalog::etcd::values::{Intent, Node};
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::etcd::health::Attention;
+use felix_uring_catalog::etcd::member::Trouble;
+use felix_uring_catalog::etcd::shard::ShardState;
+use felix_uring_catalog::etcd::store::StoreError;
+use felix_uring_catalog::etcd::values::{Intent, Node};
+use felix_uring_catalog::etcd::view::View;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_server::admin::health::{items, own_problems};
 use felix_uring_server::tls::served::{ClientTrust, ServedCertificate};

@@ -8,19 +8,17 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, value_parser};
-use felix_uring_protocol::catalog::etcd::import::tenant_keys;
-use felix_uring_protocol::catalog::etcd::key::Key;
-use felix_uring_protocol::catalog::etcd::store::{Change, Step};
-use felix_uring_protocol::catalog::etcd::values::{
+use felix_uring_catalog::etcd::import::tenant_keys;
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::store::{Change, Step};
+use felix_uring_catalog::etcd::values::{
     Cluster, ClusterState, IDENTITY_PROVIDERS, ISSUER_OPTIONS, PublicKey, TENANT_RESTRICTIONS,
     TenantKeys, encode,
 };
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::policy::{
-    MAX_QUOTA, MAX_REVOKED_SUBJECTS, format_time, subject_warning,
-};
-use felix_uring_protocol::catalog::trust::KeyUrl;
-use felix_uring_protocol::catalog::{MAX_KEYS_PER_TENANT, Quotas, parse_jwks};
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::policy::{MAX_QUOTA, MAX_REVOKED_SUBJECTS, format_time, subject_warning};
+use felix_uring_catalog::trust::KeyUrl;
+use felix_uring_catalog::{MAX_KEYS_PER_TENANT, Quotas, parse_jwks};
 use felix_uring_protocol::ids::TenantId;
 
 use super::brokers::Admins;

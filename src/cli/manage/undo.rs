@@ -6,13 +6,14 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 
-use felix_uring_protocol::catalog::Consistency;
-use felix_uring_protocol::catalog::etcd::dormant::Kept;
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::shard::{Replica, ShardState};
-use felix_uring_protocol::catalog::etcd::store::{Change, Step};
-use felix_uring_protocol::catalog::etcd::values::{ClusterState, Gone, Id};
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::Consistency;
+use felix_uring_catalog::etcd::dormant::Kept;
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::shard::{Replica, ShardState};
+use felix_uring_catalog::etcd::store::{Change, Step};
+use felix_uring_catalog::etcd::values::{ClusterState, Gone, Id};
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, ShardId};
 
 use super::brokers::Logs;

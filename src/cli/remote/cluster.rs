@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::catalog::etcd::import;
-use felix_uring_protocol::catalog::etcd::store::{Change, Entry};
-use felix_uring_protocol::catalog::etcd::values::ClusterState;
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::{Catalog, CatalogFile};
+use felix_uring_catalog::etcd::import;
+use felix_uring_catalog::etcd::store::{Change, Entry};
+use felix_uring_catalog::etcd::values::ClusterState;
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::{Catalog, CatalogFile};
 use felix_uring_server::config::{CatalogSource, PeerArgs};
 
 use super::link::Dialler;

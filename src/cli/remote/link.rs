@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use felix_uring_client::{any_local, endpoint_for};
-use felix_uring_protocol::backup::Inquiry;
+use felix_uring_machines::backup::Inquiry;
+use felix_uring_machines::replication::types::logs_of;
 use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId, ShardId};
-use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::wire::internal::{
     BackupAnswer, BackupOp, BackupRequest, ErrorCode, Extension, FetchAnswer, FetchForm,
     FetchRequest, Frame, FrameReader, Hello, Message, ReadEvent, ReplicaLog, ShardRef, Text,

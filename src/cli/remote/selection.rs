@@ -1,8 +1,9 @@
 //! The streams, caches and tenants that a command line names.
 
 use clap::Args;
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::TenantId;
 
 use super::{CommandError, Result};

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::RecvTimeoutError;
-use felix_uring_protocol::backup::{Block, ShardRoom};
+use felix_uring_machines::backup::{Block, ShardRoom};
 use felix_uring_protocol::ids::{NodeId, ShardId};
 
 use super::cluster::{Cluster, locked};

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
-use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::ids::Name;
 use felix_uring_server::admin::health::items;
 use felix_uring_server::logging::one_line;
 use serde_json::Value;

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use felix_uring_protocol::auth::jwt::Jwt;
-use felix_uring_protocol::auth::key_ring::KeyRing;
-use felix_uring_protocol::auth::{
+use felix_uring_catalog::auth::jwt::Jwt;
+use felix_uring_catalog::auth::key_ring::KeyRing;
+use felix_uring_catalog::auth::{
     AUDIENCE, AuthError, Credential, Denial, Grant, ISSUER, Verified, Verifier, claim,
     is_unverified, source_for,
 };
-use felix_uring_protocol::catalog::policy::format_time;
-use felix_uring_protocol::catalog::trust::KeySource;
-use felix_uring_protocol::catalog::{Catalog, CatalogFile};
+use felix_uring_catalog::policy::format_time;
+use felix_uring_catalog::trust::KeySource;
+use felix_uring_catalog::{Catalog, CatalogFile};
 use felix_uring_server::config::EtcdArgs;
 use felix_uring_server::logging::one_line;
 use serde_json::{Value, json};

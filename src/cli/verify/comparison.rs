@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use felix_uring_machines::digest::RangeDigest;
 use felix_uring_protocol::ids::{Generation, NodeId};
-use felix_uring_protocol::machines::digest::RangeDigest;
 use felix_uring_protocol::wire::internal::FetchAnswer;
 
 use crate::exit::{CommandError, Exit};

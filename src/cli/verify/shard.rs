@@ -5,12 +5,12 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::shard::ShardState;
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::etcd::shard::ShardState;
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_machines::digest::RangeDigest;
+use felix_uring_machines::replication::types::logs_of;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use felix_uring_protocol::machines::digest::RangeDigest;
-use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::wire::internal::{FetchAnswer, FetchForm, ReplicaLog};
 
 use super::comparison::{Comparison, Stalled};

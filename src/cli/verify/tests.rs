@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, NodeId};
 use felix_uring_protocol::wire::internal::{FetchAnswer, ReplicaLog};
 use proptest::prelude::*;

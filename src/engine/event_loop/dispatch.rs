@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::machines::group::GroupRefusal;
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
+use felix_uring_machines::group::GroupRefusal;
+use felix_uring_machines::replication::ReplicaLogKey;
 use storage_uring::{Completion, ReadError};
 
 use super::caches::Admitted;

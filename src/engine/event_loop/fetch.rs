@@ -6,12 +6,12 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::backup::{BLOCK_BYTES, BLOCK_RECORDS, encode_batch};
+use felix_uring_machines::backup::{BLOCK_BYTES, BLOCK_RECORDS, encode_batch};
+use felix_uring_machines::digest::Digester;
+use felix_uring_machines::replication::ReplicaLogKey;
+use felix_uring_machines::replication::history::trusted_commit;
+use felix_uring_machines::replication::leader::OpeningPhase;
 use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::machines::digest::Digester;
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
-use felix_uring_protocol::machines::replication::history::trusted_commit;
-use felix_uring_protocol::machines::replication::leader::OpeningPhase;
 use felix_uring_protocol::wire::internal::{FetchAnswer, FetchForm, FetchRequest};
 use storage_uring::{LogRef, ReadError};
 

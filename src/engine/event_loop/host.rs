@@ -8,21 +8,15 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use felix_uring_protocol::catalog::etcd::notice::Notice;
+use felix_uring_catalog::etcd::notice::Notice;
+use felix_uring_machines::cache::{CacheLog, CompactionLimits, CompactionStep, Served, Staged};
+use felix_uring_machines::group::{GroupAction, Restored};
+use felix_uring_machines::replication::ReplicaLogKey;
+use felix_uring_machines::replication::follower::{FollowerAction, FollowerLog, FollowerRequest};
+use felix_uring_machines::replication::leader::{Answered, ShardEvent, ShardLeader, ShardSpec};
+use felix_uring_machines::stream::IndexLimits;
+use felix_uring_machines::subscription::SubscriptionLimits;
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
-use felix_uring_protocol::machines::cache::{
-    CacheLog, CompactionLimits, CompactionStep, Served, Staged,
-};
-use felix_uring_protocol::machines::group::{GroupAction, Restored};
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
-use felix_uring_protocol::machines::replication::follower::{
-    FollowerAction, FollowerLog, FollowerRequest,
-};
-use felix_uring_protocol::machines::replication::leader::{
-    Answered, ShardEvent, ShardLeader, ShardSpec,
-};
-use felix_uring_protocol::machines::stream::IndexLimits;
-use felix_uring_protocol::machines::subscription::SubscriptionLimits;
 use rustls::pki_types::CertificateDer;
 use storage_uring::offsets::Offsets;
 use storage_uring::{

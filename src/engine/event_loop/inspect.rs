@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use felix_uring_machines::replication::types::logs_of;
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::wire::client::messages::ShardInspection;
 
 use super::EventLoop;

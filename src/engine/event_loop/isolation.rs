@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use felix_uring_protocol::machines::client_session::Isolation;
+use felix_uring_machines::client_session::Isolation;
 
 use super::EventLoop;
 use super::host::Host;

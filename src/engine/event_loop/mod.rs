@@ -36,9 +36,9 @@ mod usage;
 
 use std::time::Instant;
 
+use felix_uring_machines::client_session::IsolationDetector;
+use felix_uring_machines::replication::leader::ShardLeader;
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::client_session::IsolationDetector;
-use felix_uring_protocol::machines::replication::leader::ShardLeader;
 use storage_uring::{Completion, LogRef};
 
 use context::{Context, Sweep};
@@ -75,7 +75,7 @@ pub struct EventLoop<H: Host> {
     housekeep_at: Instant,
     sweep: Sweep,
     reporting: report::Reporting,
-    debt: felix_uring_protocol::machines::debt::DebtWatch,
+    debt: felix_uring_machines::debt::DebtWatch,
     handshake_lines: events::HandshakeLines,
 }
 

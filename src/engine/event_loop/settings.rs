@@ -4,13 +4,13 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::catalog::Catalog;
+use felix_uring_catalog::Catalog;
+use felix_uring_machines::client_session::StreamLimits;
+use felix_uring_machines::forward::ForwardLimits;
+use felix_uring_machines::group::GroupLimits;
+use felix_uring_machines::peer::LinkLimits;
+use felix_uring_machines::replication::leader::{RebuildSlots, ShipLimits};
 use felix_uring_protocol::ids::NodeId;
-use felix_uring_protocol::machines::client_session::StreamLimits;
-use felix_uring_protocol::machines::forward::ForwardLimits;
-use felix_uring_protocol::machines::group::GroupLimits;
-use felix_uring_protocol::machines::peer::LinkLimits;
-use felix_uring_protocol::machines::replication::leader::{RebuildSlots, ShipLimits};
 use storage_uring::Retention;
 
 use crate::metrics::CoreMetrics;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::replication::types::log_word;
-use felix_uring_protocol::machines::stop::Probe;
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::replication::types::log_word;
+use felix_uring_machines::stop::Probe;
 
 use super::EventLoop;
 use crate::event_loop::host::{Host, Network, Storage};

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::auth::key_ring::KeyRing;
-use felix_uring_protocol::catalog::guard::Limits;
-use felix_uring_protocol::machines::agreement::Agreement;
-use felix_uring_protocol::machines::client_session::Isolation;
+use felix_uring_catalog::auth::key_ring::KeyRing;
+use felix_uring_catalog::guard::Limits;
+use felix_uring_machines::agreement::Agreement;
+use felix_uring_machines::client_session::Isolation;
 
 /// One for the cores of a broker.
 #[derive(Debug, Default)]

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::catalog::etcd::key::Name;
 use felix_uring_protocol::ids::ESCAPED;
+use felix_uring_protocol::ids::Name;
 use percent_encoding::{percent_decode_str, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 

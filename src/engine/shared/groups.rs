@@ -8,8 +8,8 @@ use std::fmt::Write;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use felix_uring_machines::group::names::{GroupNames, Sighting};
 use felix_uring_protocol::ids::{ESCAPED, ShardId};
-use felix_uring_protocol::machines::group::names::{GroupNames, Sighting};
 use percent_encoding::utf8_percent_encode;
 
 use super::SharedState;

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::auth::Grant;
+use felix_uring_catalog::auth::Grant;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};

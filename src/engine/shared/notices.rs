@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::notice::Notice;
+use felix_uring_catalog::etcd::notice::Notice;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 
 use super::state::lock;

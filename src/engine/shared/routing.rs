@@ -2,10 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::{
-    Catalog, CorePins, RouteBuilder, RouteTable, describe_changes,
-};
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::{Catalog, CorePins, RouteBuilder, RouteTable, describe_changes};
 use felix_uring_protocol::ids::NodeId;
 
 use super::state::lock;

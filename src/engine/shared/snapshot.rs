@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::etcd::values::Id;
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::guard::Progress;
+use felix_uring_catalog::etcd::values::Id;
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::guard::Progress;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use serde::Serialize;
 

@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::catalog::etcd::key::Key;
-use felix_uring_protocol::catalog::etcd::planner::HeldBack;
-use felix_uring_protocol::catalog::guard::{PeerDirectories, Progress};
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::planner::HeldBack;
+use felix_uring_catalog::guard::{PeerDirectories, Progress};
 use felix_uring_protocol::ids::{Generation, ShardId};
 use serde_json::{Value, json};
 
@@ -401,7 +401,7 @@ impl SharedState {
     }
 
     /// What needs attention in the cluster, by this broker's copy of the catalog. `None` with a catalog file.
-    pub fn attention(&self) -> Option<Vec<felix_uring_protocol::catalog::etcd::health::Attention>> {
+    pub fn attention(&self) -> Option<Vec<felix_uring_catalog::etcd::health::Attention>> {
         let view = lock(&self.member).as_ref()?.view.clone()?;
         // The copy on disk has no registrations.
         Some(match view.live.is_empty() {

@@ -6,10 +6,10 @@ use std::fmt::Write;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 
-use felix_uring_protocol::catalog::Quotas;
+use felix_uring_catalog::Quotas;
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::quota::{Direction, Ledger, Totals, Use};
 use felix_uring_protocol::ids::{ShardId, TenantId};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::quota::{Direction, Ledger, Totals, Use};
 use serde_json::{Value, json};
 
 use super::lag::Inquiry;

@@ -4,10 +4,10 @@ mod pattern;
 mod right;
 
 pub use pattern::Pattern;
-pub(crate) use right::Right;
+pub use right::Right;
 
 /// Marks the pattern of the [`Permission`] that shows a [`Right::Trim`] to users of the library. No resource begins so.
-pub(crate) const TRIM_PREFIX: &str = "trim:";
+pub const TRIM_PREFIX: &str = "trim:";
 
 named_enum! {
     /// What a permission allows. Some are for other services and only need to be known.
@@ -58,7 +58,7 @@ impl Action {
     }
 
     /// The other action that grants this one as well.
-    pub(crate) fn implied_by(self) -> Option<Self> {
+    pub fn implied_by(self) -> Option<Self> {
         match self {
             Self::GroupConsume => Some(Self::StreamSubscribe),
             Self::GroupManage => Some(Self::StreamManage),

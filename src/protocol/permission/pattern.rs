@@ -59,7 +59,7 @@ impl Pattern {
     ///
     /// The two halves are matched apart. Otherwise a star in a grant on caches could reach into the key, and
     /// `cache:t/*/a` would cover the key `a` of every cache.
-    pub(crate) fn covers_key(&self, cache: &[u8], key: &[u8], is_prefix: bool) -> bool {
+    pub fn covers_key(&self, cache: &[u8], key: &[u8], is_prefix: bool) -> bool {
         let Some((at, _)) = self.text.match_indices('/').nth(2) else {
             return false;
         };

@@ -2,8 +2,9 @@
 
 use super::{Action, Pattern, Permission, PermissionError, TRIM_PREFIX};
 
+/// What a token permits.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Right {
+pub enum Right {
     /// One of the public actions.
     Action(Permission),
     /// `stream.trim`: deleting the oldest records of these streams.
@@ -11,7 +12,8 @@ pub(crate) enum Right {
 }
 
 impl Right {
-    pub(crate) fn parse(text: &str) -> Result<Self, PermissionError> {
+    /// Parses `ACTION:PATTERN`.
+    pub fn parse(text: &str) -> Result<Self, PermissionError> {
         let (action, pattern) = text.split_once(':').ok_or(PermissionError::NoColon)?;
         let pattern = Pattern::new(pattern);
         if action == "stream.trim" {
@@ -22,7 +24,7 @@ impl Right {
     }
 
     /// Whether it can cover anything that a token of `tenant` may use.
-    pub(crate) fn concerns(&self, tenant: &str) -> bool {
+    pub fn concerns(&self, tenant: &str) -> bool {
         let covers = |pattern: &Pattern, kind| {
             pattern.could_match_below(format!("{kind}:{tenant}/").as_bytes())
         };
@@ -38,7 +40,7 @@ impl Right {
     }
 
     /// Separates the permissions of public actions, which go into a grant, from the other rights.
-    pub(crate) fn split(rights: Vec<Self>) -> (Vec<Permission>, Vec<Self>) {
+    pub fn split(rights: Vec<Self>) -> (Vec<Permission>, Vec<Self>) {
         let mut permissions = Vec::new();
         let mut others = Vec::new();
         for right in rights {
@@ -51,7 +53,7 @@ impl Right {
     }
 
     /// The form that users of the library see.
-    pub(crate) fn into_permission(self) -> Permission {
+    pub fn into_permission(self) -> Permission {
         match self {
             Self::Action(permission) => permission,
             Self::Trim(pattern) => Permission {

@@ -4,6 +4,8 @@
 //! every version must agree on it forever: a record routed elsewhere lands in the wrong log and
 //! nothing downstream notices.
 
+use crate::hash::{FNV_OFFSET, fnv1a, mix};
+
 named_enum! {
     /// How a stream maps key hashes to shards; fixed when the stream is created.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, serde::Serialize, serde::Deserialize)]
@@ -45,22 +47,6 @@ pub fn shard_for_key(key: Option<&[u8]>, shards: u32, routing: Routing) -> u32 {
 /// FNV-1a, 64 bits, then a finishing mix: FNV alone leaves the low bits of short keys uneven.
 pub fn key_hash(key: &[u8]) -> u64 {
     mix(fnv1a(FNV_OFFSET, key))
-}
-
-pub(crate) const FNV_OFFSET: u64 = 0xCBF2_9CE4_8422_2325;
-
-pub(crate) fn fnv1a(mut hash: u64, bytes: &[u8]) -> u64 {
-    for byte in bytes {
-        hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01B3);
-    }
-    hash
-}
-
-/// Spreads every input bit over the whole word (the finaliser of splitmix64).
-pub(crate) fn mix(mut hash: u64) -> u64 {
-    hash = (hash ^ (hash >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    hash = (hash ^ (hash >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    hash ^ (hash >> 31)
 }
 
 fn jump(mut hash: u64, shards: u32) -> u32 {

@@ -1,7 +1,7 @@
 //! What needs attention at one broker. `status --check`, `cluster status --check` and `felix_problems` go by it.
 
-use felix_uring_protocol::auth::key_ring::KeyTrouble;
-use felix_uring_protocol::catalog::HostPort;
+use felix_uring_catalog::HostPort;
+use felix_uring_catalog::auth::key_ring::KeyTrouble;
 use serde_json::Value;
 
 use crate::tls::served::has_expired_certificate;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use felix_uring_catalog::RouteTable;
+use felix_uring_catalog::etcd::health::CAUSES;
 use felix_uring_engine::shared::backlog::BacklogQuestion;
-use felix_uring_protocol::backup::CatalogDigests;
-use felix_uring_protocol::catalog::RouteTable;
-use felix_uring_protocol::catalog::etcd::health::CAUSES;
-use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_machines::backup::CatalogDigests;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::NodeId;
 use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode};

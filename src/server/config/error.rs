@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use felix_uring_protocol::catalog::{CatalogErrors, MAX_ERRORS, MORE_ERRORS};
+use felix_uring_catalog::{CatalogErrors, MAX_ERRORS, MORE_ERRORS};
 
 use crate::tls::TlsFault;
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::HostPort;
+use felix_uring_catalog::HostPort;
 
 use super::admin::AdminArgs;
 use super::error::{ConfigError, ConfigErrors, from_tls};

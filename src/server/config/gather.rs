@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use felix_uring_protocol::catalog::{Faults, nearest};
+use felix_uring_catalog::{Faults, nearest};
 use toml::de::{DeTable, DeValue};
 
 use super::args::ServeArgs;

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use felix_uring_protocol::catalog::{Catalog, CatalogFile, HostPort};
+use felix_uring_catalog::{Catalog, CatalogFile, HostPort};
 
 use super::args::ServeArgs;
 use super::cross;

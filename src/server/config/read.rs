@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use felix_uring_engine::event_loop::CoreSettings;
+use felix_uring_machines::group::GroupLimits;
 use felix_uring_protocol::ids::NodeId;
-use felix_uring_protocol::machines::group::GroupLimits;
 use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 
 use super::cores::CoreSelection;

@@ -1,10 +1,10 @@
 //! Whether the broker could read its catalog and, with etcd, join that cluster. Nothing is written to etcd.
 
-use felix_uring_protocol::catalog::CatalogFile;
-use felix_uring_protocol::catalog::etcd::key::Key;
-use felix_uring_protocol::catalog::etcd::store::StoreError;
-use felix_uring_protocol::catalog::etcd::values::Id;
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::CatalogFile;
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::store::StoreError;
+use felix_uring_catalog::etcd::values::Id;
+use felix_uring_catalog::etcd::view::View;
 
 use crate::config::{Config, IfCopied};
 use crate::etcd::{BlockingClient, OpenEtcd, Settings};

@@ -5,7 +5,7 @@
 mod catalog;
 mod listeners;
 
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::etcd::view::View;
 
 use crate::config::Config;
 use crate::preflight::{Check, PreflightReport, Remedy};

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::catalog::HostPort;
-use felix_uring_protocol::catalog::etcd::key::Key;
-use felix_uring_protocol::catalog::etcd::nesting::inner_prefix;
-use felix_uring_protocol::catalog::etcd::store::{
+use felix_uring_catalog::HostPort;
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::nesting::inner_prefix;
+use felix_uring_catalog::etcd::store::{
     Body, Entry, Health, Request, Response, Revision, StoreError,
 };
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::etcd::view::View;
 use tokio::runtime::{Builder, Runtime};
 
 use super::{Client, OpenEtcd, Settings};

@@ -4,10 +4,8 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::catalog::HostPort;
-use felix_uring_protocol::catalog::etcd::store::{
-    Request, Response, Revision, StoreError, WatchEvent,
-};
+use felix_uring_catalog::HostPort;
+use felix_uring_catalog::etcd::store::{Request, Response, Revision, StoreError, WatchEvent};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes};
-use felix_uring_protocol::catalog::HostPort;
-use felix_uring_protocol::catalog::etcd::store::StoreError;
+use felix_uring_catalog::HostPort;
+use felix_uring_catalog::etcd::store::StoreError;
 use tokio::time::timeout;
 use tokio_stream::Stream;
 use tonic::client::Grpc;

@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::ToSocketAddrs;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::HostPort;
+use felix_uring_catalog::HostPort;
 use futures_util::future::join_all;
 
 use super::grpc::Keyspace;

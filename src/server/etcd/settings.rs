@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use felix_uring_protocol::catalog::HostPort;
+use felix_uring_catalog::HostPort;
 
 const DEFAULT_PORT: u16 = 2379;
 const DEFAULT_PREFIX: &str = "felix-uring";

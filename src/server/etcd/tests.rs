@@ -4,10 +4,11 @@ use std::net::TcpListener;
 use std::process::Command;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::store::{Body, Request, Step, StoreError, WatchEvent};
-use felix_uring_protocol::catalog::etcd::values::{Gone, encode};
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::store::{Body, Request, Step, StoreError, WatchEvent};
+use felix_uring_catalog::etcd::values::{Gone, encode};
 use felix_uring_protocol::ids::Generation;
+use felix_uring_protocol::ids::Name;
 use tokio::sync::mpsc::channel;
 
 use super::*;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use felix_uring_catalog::Catalog;
+use felix_uring_catalog::etcd::notice::ProposalId;
 use felix_uring_engine::event_loop::Control;
-use felix_uring_protocol::catalog::Catalog;
-use felix_uring_protocol::catalog::etcd::notice::ProposalId;
 use felix_uring_protocol::ids::ShardId;
 use shard_executor::InboxSender;
 
@@ -55,8 +55,8 @@ impl Outbox {
 
 #[cfg(test)]
 mod tests {
-    use felix_uring_protocol::catalog::etcd::key::Name;
     use felix_uring_protocol::ids::Generation;
+    use felix_uring_protocol::ids::Name;
 
     use super::*;
 

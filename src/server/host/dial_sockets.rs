@@ -7,7 +7,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use felix_uring_protocol::catalog::NameMap;
+use felix_uring_catalog::NameMap;
 use felix_uring_protocol::ids::NodeId;
 
 use crate::quic::{EndpointId, EndpointSpec, Pump, SetupError, UdpIo};

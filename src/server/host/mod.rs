@@ -17,12 +17,12 @@ use std::sync::mpsc::Sender;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use felix_uring_catalog::Catalog;
+use felix_uring_catalog::etcd::notice::Notice;
 use felix_uring_engine::event_loop::host::{CLIENT_ENDPOINT, Host, Limits, Mesh};
 use felix_uring_engine::event_loop::{Control, CoreSettings, EventLoop, LaneMsg, Setup};
 use felix_uring_engine::metrics::CoreMetrics;
 use felix_uring_engine::shared::SharedState;
-use felix_uring_protocol::catalog::Catalog;
-use felix_uring_protocol::catalog::etcd::notice::Notice;
 use shard_executor::rt::{self, Alarm};
 use shard_executor::{Inbox, MeshPort, Signal};
 use storage_uring::Storage;

@@ -5,12 +5,12 @@ use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use felix_uring_engine::event_loop::{CoreSettings, RebuildBudget};
+use felix_uring_machines::client_session::StreamLimits;
+use felix_uring_machines::forward::ForwardLimits;
+use felix_uring_machines::group::GroupLimits;
+use felix_uring_machines::peer::LinkLimits;
+use felix_uring_machines::replication::leader::ShipLimits;
 use felix_uring_protocol::ids::NodeId;
-use felix_uring_protocol::machines::client_session::StreamLimits;
-use felix_uring_protocol::machines::forward::ForwardLimits;
-use felix_uring_protocol::machines::group::GroupLimits;
-use felix_uring_protocol::machines::peer::LinkLimits;
-use felix_uring_protocol::machines::replication::leader::ShipLimits;
 use shard_executor::rt::{CoreHandle, CoreSpec, StartError};
 use storage_uring::{RecoveredSet, Retention, Storage, StorageConfig};
 

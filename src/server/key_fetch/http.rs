@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_uring_protocol::auth::key_ring::FETCH_TIMEOUT;
-use felix_uring_protocol::catalog::trust::KeyUrl;
+use felix_uring_catalog::auth::key_ring::FETCH_TIMEOUT;
+use felix_uring_catalog::trust::KeyUrl;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::header::{ACCEPT, USER_AGENT};

@@ -2,8 +2,8 @@
 
 mod http;
 
-use felix_uring_protocol::auth::key_ring::Fetched;
-use felix_uring_protocol::catalog::trust::{KeySource, KeyUrl};
+use felix_uring_catalog::auth::key_ring::Fetched;
+use felix_uring_catalog::trust::{KeySource, KeyUrl};
 use serde_json::Value;
 
 /// The error is a message for operators.

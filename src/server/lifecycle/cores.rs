@@ -3,9 +3,9 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, mpsc};
 
+use felix_uring_catalog::Catalog;
 use felix_uring_engine::event_loop::Control;
 use felix_uring_engine::metrics::CoreMetrics;
-use felix_uring_protocol::catalog::Catalog;
 use shard_executor::rt::{CoreHandle, CoreSpec};
 use shard_executor::stall::StallEvent;
 use shard_executor::topology::Placement;

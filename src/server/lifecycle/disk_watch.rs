@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use felix_uring_engine::event_loop::Control;
 use felix_uring_engine::shared::WriteCounts;
-use felix_uring_protocol::machines::MonoTime;
+use felix_uring_machines::MonoTime;
 use felix_uring_protocol::stall::{DiskPace, StallDetector};
 use shard_executor::InboxSender;
 

@@ -6,8 +6,8 @@ use std::sync::{Arc, Weak};
 use std::task::Wake;
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::auth::key_ring::{Fetched, KeyRing};
-use felix_uring_protocol::catalog::Catalog;
+use felix_uring_catalog::Catalog;
+use felix_uring_catalog::auth::key_ring::{Fetched, KeyRing};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;

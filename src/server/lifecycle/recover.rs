@@ -4,9 +4,9 @@
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use felix_uring_catalog::Catalog;
 use felix_uring_engine::event_loop::shard_of;
-use felix_uring_protocol::catalog::Catalog;
-use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardId;
 use storage_uring::{Placement, RecoveredSet, RecoveryProgress, StorageError};
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
+use felix_uring_catalog::Catalog;
 use felix_uring_engine::throttle::Throttle;
-use felix_uring_protocol::catalog::Catalog;
 use felix_uring_protocol::ids::NodeId;
 
 use super::identity::origin::DETACHED_HOST;

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use felix_uring_catalog::{Catalog, HostPort};
 use felix_uring_engine::event_loop::Control;
 use felix_uring_engine::metrics::{CoreMetrics, MetricsHub};
-use felix_uring_protocol::catalog::{Catalog, HostPort};
 use felix_uring_protocol::ids::NodeId;
 use shard_executor::rt::CoreHandle;
 use shard_executor::topology::{

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_engine::event_loop::{CoreSettings, RebuildBudget, bulk_queued_bytes};
-use felix_uring_protocol::catalog::MAX_SHARDS;
+use felix_uring_machines::backoff::BackoffLimits;
+use felix_uring_machines::client_session::StreamLimits;
+use felix_uring_machines::forward::ForwardLimits;
+use felix_uring_machines::peer::LinkLimits;
+use felix_uring_machines::replication::leader::ShipLimits;
+use felix_uring_protocol::limits::MAX_STREAM_SHARDS;
 use felix_uring_protocol::limits::{FOLLOWER_OWED_ANSWERS, MAX_CLIENT_FRAME_BYTES};
-use felix_uring_protocol::machines::backoff::BackoffLimits;
-use felix_uring_protocol::machines::client_session::StreamLimits;
-use felix_uring_protocol::machines::forward::ForwardLimits;
-use felix_uring_protocol::machines::peer::LinkLimits;
-use felix_uring_protocol::machines::replication::leader::ShipLimits;
 use storage_uring::{FaultPlan, Retention, StorageConfig, SyncMethod};
 
 use crate::config::{self, ClientSettings, Config, FAULTS_VARIABLE};
@@ -48,7 +48,7 @@ impl CoreShare {
         Self {
             connections: share(client.max_connections, 1),
             // A client subscribes to each shard of a stream.
-            subscriptions: share(client.max_subscriptions, MAX_SHARDS as usize),
+            subscriptions: share(client.max_subscriptions, MAX_STREAM_SHARDS as usize),
             buffered_bytes: client.buffered_bytes.div_ceil(cores).max(frame_bytes),
             queued_bytes: share(client.queued_bytes, MAX_CLIENT_FRAME_BYTES as usize),
         }
@@ -208,7 +208,10 @@ mod tests {
                 let core = settings(&[("cores", &cores), ("client-buffered-bytes", buffered)]);
                 assert!(core.client_buffered_bytes > frame_bytes + 12, "{cores}");
                 assert!(core.client_queued_bytes >= frame_bytes, "{cores}");
-                assert!(core.max_subscriptions >= MAX_SHARDS as usize, "{cores}");
+                assert!(
+                    core.max_subscriptions >= MAX_STREAM_SHARDS as usize,
+                    "{cores}"
+                );
                 assert!(core.max_client_connections >= 1, "{cores}");
                 // The widest peer, and the connections of its process before a restart.
                 assert!(core.max_peer_connections_per_node >= 2 * 256, "{cores}");

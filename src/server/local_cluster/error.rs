@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use felix_uring_protocol::auth::MintError;
+use felix_uring_catalog::auth::MintError;
 
 use super::pki::PkiError;
 use crate::admin;

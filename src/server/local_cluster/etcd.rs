@@ -6,13 +6,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::catalog::CatalogFile;
-use felix_uring_protocol::catalog::etcd::import;
-use felix_uring_protocol::catalog::etcd::key::Key;
-use felix_uring_protocol::catalog::etcd::shard::min_in_sync;
-use felix_uring_protocol::catalog::etcd::store::{MAX_STEPS, Request, Step};
-use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Id};
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::CatalogFile;
+use felix_uring_catalog::etcd::import;
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::shard::min_in_sync;
+use felix_uring_catalog::etcd::store::{MAX_STEPS, Request, Step};
+use felix_uring_catalog::etcd::values::{Cluster, ClusterState, Id};
+use felix_uring_catalog::etcd::view::View;
 use serde_json::Value;
 
 use super::{ChildProcess, ChildSpec, ClusterError, NodeSite, describe_exit, free_ports};

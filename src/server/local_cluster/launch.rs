@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::auth::{MintRequest, mint};
+use felix_uring_catalog::auth::{MintRequest, mint};
 use serde_json::{Value, json};
 
 use super::error::ClusterError;
@@ -427,8 +427,8 @@ mod tests {
         ] {
             assert!(!report[key].is_null(), "{key}");
         }
-        let catalog = felix_uring_protocol::catalog::CatalogFile::load(cluster.catalog()).unwrap();
-        let mut verifier = felix_uring_protocol::auth::Verifier::new(&catalog.catalog, 4);
+        let catalog = felix_uring_catalog::CatalogFile::load(cluster.catalog()).unwrap();
+        let mut verifier = felix_uring_catalog::auth::Verifier::new(&catalog.catalog, 4);
         let now_s = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap()

@@ -12,7 +12,7 @@ use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
-use felix_uring_protocol::auth::{MintError, SigningKey};
+use felix_uring_catalog::auth::{MintError, SigningKey};
 use felix_uring_protocol::ids::NodeId;
 
 use crate::tls::{DevCa, IssueRequest, TlsFault, host_names_in};

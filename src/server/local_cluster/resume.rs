@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use felix_uring_protocol::catalog::layout::Layout;
-use felix_uring_protocol::catalog::pin::pin;
-use felix_uring_protocol::catalog::transition::{faults, shard_fault};
-use felix_uring_protocol::catalog::{Catalog, CatalogDraft};
+use felix_uring_catalog::layout::Layout;
+use felix_uring_catalog::pin::pin;
+use felix_uring_catalog::transition::{faults, shard_fault};
+use felix_uring_catalog::{Catalog, CatalogDraft};
 
 use super::{ClusterError, NodePlan};
 use crate::lifecycle::identity::{files, is_unused};

@@ -6,10 +6,8 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use felix_uring_protocol::auth::SigningKey;
-use felix_uring_protocol::catalog::{
-    CatalogDraft, DraftAssignment, DraftNode, DraftSharded, DraftTenant,
-};
+use felix_uring_catalog::auth::SigningKey;
+use felix_uring_catalog::{CatalogDraft, DraftAssignment, DraftNode, DraftSharded, DraftTenant};
 use felix_uring_protocol::ids::NodeId;
 
 use super::pki::{Authority, NodeCertificates, write_public};
@@ -318,7 +316,7 @@ fn assign<'a>(
 
 #[cfg(test)]
 mod tests {
-    use felix_uring_protocol::catalog::CatalogFile;
+    use felix_uring_catalog::CatalogFile;
 
     use super::*;
 

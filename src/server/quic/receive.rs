@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use felix_uring_protocol::machines::scheduler::IN_FLIGHT_BYTES;
+use felix_uring_machines::scheduler::IN_FLIGHT_BYTES;
 use quinn_proto::{ConnectionHandle, DatagramEvent, EcnCodepoint};
 use quinn_udp::RecvMeta;
 

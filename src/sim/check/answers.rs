@@ -2,11 +2,11 @@
 //! QUIC stream keep their order, and a read matches the log at some time while the request was in flight.
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::cache::CacheReply;
-use felix_uring_protocol::machines::cache::record::ValueRecord;
-use felix_uring_protocol::machines::convert::PeerReply;
-use felix_uring_protocol::machines::forward::ForwardOp;
-use felix_uring_protocol::machines::outcome::Appended;
+use felix_uring_machines::cache::CacheReply;
+use felix_uring_machines::cache::record::ValueRecord;
+use felix_uring_machines::convert::PeerReply;
+use felix_uring_machines::forward::ForwardOp;
+use felix_uring_machines::outcome::Appended;
 
 use super::readings::{KeyState, fold};
 use super::{CacheEffect, Ended, Judge, Watched};

@@ -1,8 +1,8 @@
 //! The simulator's invariant checks of a follower's changes to its log, and of its answers to the leader.
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::outcome::PeerCode;
-use felix_uring_protocol::machines::replication::ReplicateAnswer;
+use felix_uring_machines::outcome::PeerCode;
+use felix_uring_machines::replication::ReplicateAnswer;
 
 use super::Judge;
 use crate::catalog::SimCatalog;

@@ -104,7 +104,7 @@ impl Judge {
     }
 
     fn on_cached(&mut self, id: u64, request: &Request, nothing_durable: bool) {
-        use felix_uring_protocol::machines::cache::Operation;
+        use felix_uring_machines::cache::Operation;
         let Work::Cache(op) = &request.work else {
             return self.fail(
                 38,

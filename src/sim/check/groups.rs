@@ -9,15 +9,11 @@ mod repairs;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use felix_uring_machines::cache::record::ValueRecord;
+use felix_uring_machines::group::entry::{DeadEntry, KnownEnds, of_dead_key, of_position_value};
+use felix_uring_machines::group::progress::Progress;
+use felix_uring_machines::group::{Delivered, GroupOp, GroupRefusal, GroupReply, Restored};
 use felix_uring_protocol::ids::Generation;
-use felix_uring_protocol::machines::cache::record::ValueRecord;
-use felix_uring_protocol::machines::group::entry::{
-    DeadEntry, KnownEnds, of_dead_key, of_position_value,
-};
-use felix_uring_protocol::machines::group::progress::Progress;
-use felix_uring_protocol::machines::group::{
-    Delivered, GroupOp, GroupRefusal, GroupReply, Restored,
-};
 
 use super::Judge;
 use crate::consumers::{GroupAt, group_name};

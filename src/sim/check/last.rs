@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_machines::replication::types::logs_of;
 
 use super::{Ended, Judge};
 use crate::catalog::{Acknowledge, SimCatalog};

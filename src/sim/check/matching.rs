@@ -1,6 +1,6 @@
 //! Checks that replicas are equal in what a comparison of acknowledged payloads does not show.
 
-use felix_uring_protocol::machines::stream::Label;
+use felix_uring_machines::stream::Label;
 
 use super::Judge;
 use crate::disk::{LogImage, LogKey, SimLog};

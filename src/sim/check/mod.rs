@@ -24,9 +24,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::cache::CacheReply;
-use felix_uring_protocol::machines::cache::record::{CounterRecord, ValueRecord};
-use felix_uring_protocol::machines::outcome::{Appended, Target};
+use felix_uring_machines::cache::CacheReply;
+use felix_uring_machines::cache::record::{CounterRecord, ValueRecord};
+use felix_uring_machines::outcome::{Appended, Target};
 
 use super::catalog::SimCatalog;
 use super::disk::{Journal, LogKey, SimLog};

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use felix_uring_protocol::machines::forward::ForwardOp;
+use felix_uring_machines::forward::ForwardOp;
 
 use super::groups::position_on_disk;
 use super::{Ended, Judge};

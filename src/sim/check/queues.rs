@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::queue::{GroupOrder, QueueSettings};
-use felix_uring_protocol::machines::group::{Delivered, GroupInfo, GroupOp};
+use felix_uring_catalog::queue::{GroupOrder, QueueSettings};
+use felix_uring_machines::group::{Delivered, GroupInfo, GroupOp};
 
 use super::Judge;
 use crate::consumers::{GroupAt, group_name};

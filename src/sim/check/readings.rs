@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::cache::record::{CounterRecord, ValueRecord};
+use felix_uring_machines::cache::record::{CounterRecord, ValueRecord};
 
 use super::Judge;
 use crate::disk::{Journal, LogImage, LogKey, SimLog};

@@ -4,11 +4,9 @@
 //! The checker decides by itself which requests must be refused, and compares the follower's state machine with a clone
 //! from before the request. So it notices a machine that changes its state before it refuses.
 
+use felix_uring_machines::replication::ReplicaView;
+use felix_uring_machines::replication::follower::{FollowerAction, FollowerLog, FollowerRequest};
 use felix_uring_protocol::ids::{Generation, NodeId};
-use felix_uring_protocol::machines::replication::ReplicaView;
-use felix_uring_protocol::machines::replication::follower::{
-    FollowerAction, FollowerLog, FollowerRequest,
-};
 
 use super::Judge;
 use crate::disk::LogKey;

@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::convert::PeerReply;
-use felix_uring_protocol::machines::outcome::PeerCode;
-use felix_uring_protocol::machines::replication::ReplicateBody;
-use felix_uring_protocol::machines::replication::follower::FollowerNote;
-use felix_uring_protocol::machines::replication::leader::{Answered, HaltReason};
+use felix_uring_machines::convert::PeerReply;
+use felix_uring_machines::outcome::PeerCode;
+use felix_uring_machines::replication::ReplicateBody;
+use felix_uring_machines::replication::follower::FollowerNote;
+use felix_uring_machines::replication::leader::{Answered, HaltReason};
 
 use super::Judge;
 use crate::ReplicationCounts;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::subscription::{EndReason, Ended, StartRefusal};
+use felix_uring_machines::subscription::{EndReason, Ended, StartRefusal};
 
 use super::Judge;
 use crate::core::stream_of;

@@ -8,12 +8,12 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_catalog::Catalog;
 use felix_uring_engine::transport::{ConnId, StreamId};
-use felix_uring_protocol::catalog::Catalog;
+use felix_uring_machines::cache::Operation;
+use felix_uring_machines::group::{GroupOp, GroupReply, SeekTo};
+use felix_uring_machines::outcome::Appended;
 use felix_uring_protocol::ids::{Offset, ShardId};
-use felix_uring_protocol::machines::cache::Operation;
-use felix_uring_protocol::machines::group::{GroupOp, GroupReply, SeekTo};
-use felix_uring_protocol::machines::outcome::Appended;
 use felix_uring_protocol::wire::client::ack::{PublishAck, PublishOutcome};
 use felix_uring_protocol::wire::client::blob::Blob;
 use felix_uring_protocol::wire::client::messages::StartAt;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use felix_uring_catalog::etcd::notice::Notice;
 use felix_uring_engine::event_loop::host::{
     CLIENT_ENDPOINT, Decision, Host, Limits, Mesh, Network,
 };
@@ -18,7 +19,6 @@ use felix_uring_engine::transport::{
     CloseReason, ConnId, ConnStats, EndpointId, PumpEvent, ReadEnd, Side, StrayDatagram,
     StreamError, StreamId,
 };
-use felix_uring_protocol::catalog::etcd::notice::Notice;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use quinn_proto::Dir;
 use rustls::pki_types::CertificateDer;

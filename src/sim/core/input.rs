@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use felix_uring_machines::cache::{CacheFailure, CacheRequest};
+use felix_uring_machines::convert::PeerReply;
+use felix_uring_machines::group::GroupOp;
+use felix_uring_machines::outcome::PeerCode;
+use felix_uring_machines::replication::ReplicateAnswer;
+use felix_uring_machines::replication::follower::FollowerRequest;
+use felix_uring_machines::replication::leader::{AskId, FollowerIdx, ReportId};
 use felix_uring_protocol::ids::Generation;
-use felix_uring_protocol::machines::cache::{CacheFailure, CacheRequest};
-use felix_uring_protocol::machines::convert::PeerReply;
-use felix_uring_protocol::machines::group::GroupOp;
-use felix_uring_protocol::machines::outcome::PeerCode;
-use felix_uring_protocol::machines::replication::ReplicateAnswer;
-use felix_uring_protocol::machines::replication::follower::FollowerRequest;
-use felix_uring_protocol::machines::replication::leader::{AskId, FollowerIdx, ReportId};
 use felix_uring_protocol::wire::internal::{Payloads, ReplicaLog};
 
 use crate::consumers::GroupAt;

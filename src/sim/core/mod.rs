@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 use felix_uring_engine::event_loop::{Control, EventLoop, Setup};
 use felix_uring_engine::metrics::{CoreMetrics, FrameFault, MetricsHub};
 use felix_uring_engine::shared::{NodeInfo, SharedState};
+use felix_uring_machines::outcome::Target;
 use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::machines::outcome::Target;
 
 use super::disk::{GroupEnd, Journal};
 use super::env::{CoreAt, Env, Fault};
@@ -242,7 +242,7 @@ impl Core {
         &mut self,
         env: &mut Env,
         version: usize,
-        catalog: Arc<felix_uring_protocol::catalog::Catalog>,
+        catalog: Arc<felix_uring_catalog::Catalog>,
     ) {
         env.judge
             .on_view(&env.catalog, self.at.node, self.view, version);

@@ -4,20 +4,18 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use felix_uring_catalog::queue::queue_of;
 use felix_uring_engine::event_loop::host::Decision;
-use felix_uring_protocol::catalog::queue::queue_of;
-use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::cache::record::ValueRecord;
-use felix_uring_protocol::machines::cache::{CacheLog, CompactionStep, Lookup, NO_OP_KEY, Served};
-use felix_uring_protocol::machines::group::{GroupAction, GroupReply};
-use felix_uring_protocol::machines::replication::ReplicateBody;
-use felix_uring_protocol::machines::replication::follower::{
+use felix_uring_machines::cache::record::ValueRecord;
+use felix_uring_machines::cache::{CacheLog, CompactionStep, Lookup, NO_OP_KEY, Served};
+use felix_uring_machines::group::{GroupAction, GroupReply};
+use felix_uring_machines::replication::ReplicateBody;
+use felix_uring_machines::replication::follower::{
     DiskWork, FollowerAction, FollowerLog, FollowerNote, FollowerRequest,
 };
-use felix_uring_protocol::machines::replication::leader::{
-    FollowerIdx, HaltReason, ShardEvent, ShardLeader,
-};
-use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_machines::replication::leader::{FollowerIdx, HaltReason, ShardEvent, ShardLeader};
+use felix_uring_machines::replication::types::logs_of;
+use felix_uring_protocol::ids::ShardId;
 
 use super::host::SimHost;
 use super::{Core, GroupLife, logs_of_shard, stream_of};

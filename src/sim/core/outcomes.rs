@@ -1,7 +1,7 @@
 //! Converts the answers that clients get into the outcomes that the checkers know.
 
-use felix_uring_protocol::machines::cache::{CacheFailure, CacheReply};
-use felix_uring_protocol::machines::group::{Delivered, GroupInfo, GroupRefusal, GroupReply};
+use felix_uring_machines::cache::{CacheFailure, CacheReply};
+use felix_uring_machines::group::{Delivered, GroupInfo, GroupRefusal, GroupReply};
 use felix_uring_protocol::wire::client::{Answer, ErrorCode, Refusal, RetryClass};
 
 use crate::check::Ended;

@@ -3,14 +3,14 @@
 
 use bytes::Bytes;
 use felix_uring_engine::transport::{self, CloseReason};
+use felix_uring_machines::cache::record::CounterRecord;
+use felix_uring_machines::handshake::CloseCause;
+use felix_uring_machines::outcome::{PeerCode, Target};
+use felix_uring_machines::replication::frames::RequestFrame;
+use felix_uring_machines::replication::leader::FollowerIdx;
+use felix_uring_machines::replication::types::kind_of;
+use felix_uring_machines::replication::{ReplicateAnswer, ReplicateBody};
 use felix_uring_protocol::ids::{CorrelationId, Generation, Offset};
-use felix_uring_protocol::machines::cache::record::CounterRecord;
-use felix_uring_protocol::machines::handshake::CloseCause;
-use felix_uring_protocol::machines::outcome::{PeerCode, Target};
-use felix_uring_protocol::machines::replication::frames::RequestFrame;
-use felix_uring_protocol::machines::replication::leader::FollowerIdx;
-use felix_uring_protocol::machines::replication::types::kind_of;
-use felix_uring_protocol::machines::replication::{ReplicateAnswer, ReplicateBody};
 use felix_uring_protocol::wire::internal::{
     Credential, Extension, Frame, FrameReader, LogBatch, Message, NotLeader, Payloads, ReadEvent,
     ShardRef, Text, decode_body, encode, refusal,

@@ -1,7 +1,7 @@
 //! Carries runs of publishes between simulated brokers. Each entry meets the faults of a lone forward.
 
+use felix_uring_machines::outcome::PeerCode;
 use felix_uring_protocol::ids::Offset;
-use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::wire::internal::{
     Credential, EntryAnswer, EntryOutcome, Extension, ExtensionKind, Kind, Run, RunAnswer,
     RunEntry, SharedRun, Text, refusal,

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use felix_uring_engine::event_loop::host::Limits;
 use felix_uring_engine::event_loop::{CoreSettings, RebuildBudget};
+use felix_uring_machines::cache::CompactionLimits;
+use felix_uring_machines::group::GroupLimits;
+use felix_uring_machines::peer::LinkLimits;
+use felix_uring_machines::replication::leader::ShipLimits;
+use felix_uring_machines::stream::IndexLimits;
+use felix_uring_machines::subscription::SubscriptionLimits;
 use felix_uring_protocol::ids::NodeId;
-use felix_uring_protocol::machines::cache::CompactionLimits;
-use felix_uring_protocol::machines::group::GroupLimits;
-use felix_uring_protocol::machines::peer::LinkLimits;
-use felix_uring_protocol::machines::replication::leader::ShipLimits;
-use felix_uring_protocol::machines::stream::IndexLimits;
-use felix_uring_protocol::machines::subscription::SubscriptionLimits;
 
 use crate::random::Choices;
 

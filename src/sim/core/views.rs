@@ -1,12 +1,12 @@
 //! Read-only queries of a simulated core's state, for the simulated operator, subscribers and checkers.
 
 use bytes::Bytes;
-use felix_uring_protocol::ids::Offset;
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
-use felix_uring_protocol::machines::replication::leader::{
+use felix_uring_machines::replication::ReplicaLogKey;
+use felix_uring_machines::replication::leader::{
     HaltedReplica, HeldBackBy, Readable, ShardLeader, ShownMark,
 };
-use felix_uring_protocol::machines::subscription::Readable as Bounds;
+use felix_uring_machines::subscription::Readable as Bounds;
+use felix_uring_protocol::ids::Offset;
 use felix_uring_protocol::wire::internal::FetchAnswer;
 
 use super::Core;
@@ -204,9 +204,7 @@ pub fn stream_of(shard: usize) -> LogKey {
 
 /// The logs a shard has.
 pub fn logs_of_shard(env: &Env, shard: usize) -> Vec<LogKey> {
-    let logs = felix_uring_protocol::machines::replication::types::logs_of(
-        env.catalog.shards[shard].id.kind,
-    );
+    let logs = felix_uring_machines::replication::types::logs_of(env.catalog.shards[shard].id.kind);
     logs.iter()
         .map(|log| LogKey::new(shard, SimLog::of(*log)))
         .collect()

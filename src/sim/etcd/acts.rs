@@ -1,10 +1,10 @@
 //! The faults and operator commands that are simulated only when the catalog is in etcd.
 
-use felix_uring_protocol::catalog::etcd::key::Key;
-use felix_uring_protocol::catalog::etcd::planner::{Planner, Presence};
-use felix_uring_protocol::catalog::etcd::shard::Goal;
-use felix_uring_protocol::catalog::etcd::values::{Cluster, Id, Intent, Node};
-use felix_uring_protocol::machines::MonoTime;
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::planner::{Planner, Presence};
+use felix_uring_catalog::etcd::shard::Goal;
+use felix_uring_catalog::etcd::values::{Cluster, Id, Intent, Node};
+use felix_uring_machines::MonoTime;
 
 use super::Due;
 use crate::catalog::node_index;

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_uring_catalog::Catalog;
+use felix_uring_catalog::etcd::member::{Member, MemberConfig, Output, Task};
+use felix_uring_catalog::etcd::notice::Notice;
+use felix_uring_catalog::etcd::store::{Response, StoreError, WatchEvent};
+use felix_uring_catalog::etcd::values::{Id, Node};
 use felix_uring_engine::event_loop::Control;
-use felix_uring_protocol::catalog::Catalog;
-use felix_uring_protocol::catalog::etcd::member::{Member, MemberConfig, Output, Task};
-use felix_uring_protocol::catalog::etcd::notice::Notice;
-use felix_uring_protocol::catalog::etcd::store::{Response, StoreError, WatchEvent};
-use felix_uring_protocol::catalog::etcd::values::{Id, Node};
-use felix_uring_protocol::machines::MonoTime;
+use felix_uring_machines::MonoTime;
 use felix_uring_protocol::stall::DiskPace;
 
 use super::transport::{Fate, Sent, Watch};

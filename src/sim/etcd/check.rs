@@ -2,18 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use felix_uring_catalog::etcd::member::Task;
+use felix_uring_catalog::etcd::notice::{Proposal, Proposed};
+use felix_uring_catalog::etcd::shard::{Replica, ShardState};
+use felix_uring_catalog::etcd::store::{Change, Request};
+use felix_uring_catalog::etcd::values::{Id, decode};
+use felix_uring_catalog::etcd::view::View;
+
 use super::transport::Sent;
 use crate::catalog::node_index;
 use crate::core::logs_of_shard;
 use crate::env::Env;
 use crate::log::LogKey;
 use crate::world::World;
-use felix_uring_protocol::catalog::etcd::member::Task;
-use felix_uring_protocol::catalog::etcd::notice::{Proposal, Proposed};
-use felix_uring_protocol::catalog::etcd::shard::{Replica, ShardState};
-use felix_uring_protocol::catalog::etcd::store::{Change, Request};
-use felix_uring_protocol::catalog::etcd::values::{Id, decode};
-use felix_uring_protocol::catalog::etcd::view::View;
 
 /// The cluster counts as settled (see `unrest`) only once nothing has been written to etcd for this long.
 const REST_US: u64 = 3_000_000;

@@ -1,6 +1,6 @@
 //! `cluster promote --accept-loss` after a power cut. The replicas that hold the abandoned records come back later.
 
-use felix_uring_protocol::catalog::etcd::shard::ShardState;
+use felix_uring_catalog::etcd::shard::ShardState;
 
 use super::Due;
 use crate::catalog::node_index;

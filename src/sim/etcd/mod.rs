@@ -14,17 +14,19 @@ mod transport;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use felix_uring_catalog::etcd::import;
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::shard::ShardState;
+use felix_uring_catalog::etcd::store::{Revision, Step};
+use felix_uring_catalog::etcd::values::{Cluster, ClusterState, Id, Spec, TenantKeys};
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_protocol::ids::Name;
+
 use super::catalog::node_index;
 use super::env::{Env, Event};
 use super::random::Choices;
 use super::world::World;
 use broker::{Broker, Input};
-use felix_uring_protocol::catalog::etcd::import;
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::shard::ShardState;
-use felix_uring_protocol::catalog::etcd::store::{Revision, Step};
-use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Id, Spec, TenantKeys};
-use felix_uring_protocol::catalog::etcd::view::View;
 use transport::Transport;
 
 pub(super) use acts::FASTEST_CLOCK_RATE;

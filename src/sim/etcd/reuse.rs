@@ -3,9 +3,11 @@
 //! The checkers of logs and shard states model only one use of each name, so they are off from the first removal
 //! on.
 
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::values::Spec;
+use felix_uring_protocol::ids::Name;
+
 use crate::env::Env;
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::values::Spec;
 
 impl Env {
     pub(crate) fn name_of(&self, shard: usize) -> Name {

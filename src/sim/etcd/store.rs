@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::etcd::key::Key;
-use felix_uring_protocol::catalog::etcd::store::{
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::store::{
     Body, Change, Entry, Health, LeaseId, Request, Response, Revision, Step, StoreError,
 };
 

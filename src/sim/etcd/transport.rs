@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use felix_uring_catalog::etcd::member::Task;
+use felix_uring_catalog::etcd::store::{Request, Revision, StoreError, WatchEvent};
+use felix_uring_catalog::etcd::values::Id;
+
 use super::Due;
 use super::broker::Input;
 use crate::env::{Env, Fault};
-use felix_uring_protocol::catalog::etcd::member::Task;
-use felix_uring_protocol::catalog::etcd::store::{Request, Revision, StoreError, WatchEvent};
-use felix_uring_protocol::catalog::etcd::values::Id;
 
 /// What happens to a request. Unless it is `Answered`, its sender gets an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

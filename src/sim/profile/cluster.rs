@@ -8,14 +8,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
+use felix_uring_catalog::{Catalog, CatalogDraft, DraftAssignment, DraftSharded, parse_catalog};
 use felix_uring_engine::event_loop::host::{CLIENT_ENDPOINT, Host};
 use felix_uring_engine::event_loop::{Control, CoreSettings, EventLoop, Setup};
 use felix_uring_engine::metrics::MetricsHub;
 use felix_uring_engine::shared::{NodeInfo, SharedAgreement, SharedState};
 use felix_uring_engine::transport::{ConnId, EndpointId, Side, StreamId};
-use felix_uring_protocol::catalog::{
-    Catalog, CatalogDraft, DraftAssignment, DraftSharded, parse_catalog,
-};
 use felix_uring_protocol::ids::{NodeId, ShardKind};
 
 use super::disk::{Device, ProfileDisk};

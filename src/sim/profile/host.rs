@@ -7,13 +7,13 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use felix_uring_catalog::etcd::notice::Notice;
 use felix_uring_engine::event_loop::host::{Host, Limits, Mesh, Network};
 use felix_uring_engine::event_loop::{Control, LaneMsg};
 use felix_uring_engine::metrics::CoreMetrics;
 use felix_uring_engine::transport::{
     ConnId, ConnStats, EndpointId, PumpEvent, ReadEnd, Side, StrayDatagram, StreamError, StreamId,
 };
-use felix_uring_protocol::catalog::etcd::notice::Notice;
 use felix_uring_protocol::ids::NodeId;
 use quinn_proto::Dir;
 use rustls::pki_types::CertificateDer;

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::etcd::import;
-use felix_uring_protocol::catalog::etcd::key::Key;
-use felix_uring_protocol::catalog::etcd::member::{Member, MemberConfig, Output};
-use felix_uring_protocol::catalog::etcd::notice::{Notice, ProposalId};
-use felix_uring_protocol::catalog::etcd::store::{Revision, Step, WatchEvent};
-use felix_uring_protocol::catalog::etcd::values::{Cluster, ClusterState, Id, Node};
-use felix_uring_protocol::catalog::{Catalog, NodeInfo};
-use felix_uring_protocol::machines::MonoTime;
+use felix_uring_catalog::etcd::import;
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::member::{Member, MemberConfig, Output};
+use felix_uring_catalog::etcd::notice::{Notice, ProposalId};
+use felix_uring_catalog::etcd::store::{Revision, Step, WatchEvent};
+use felix_uring_catalog::etcd::values::{Cluster, ClusterState, Id, Node};
+use felix_uring_catalog::{Catalog, NodeInfo};
+use felix_uring_machines::MonoTime;
 
 use crate::etcd::Store;
 

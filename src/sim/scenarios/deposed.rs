@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU64;
 
-use felix_uring_protocol::machines::cache::Operation;
+use felix_uring_machines::cache::Operation;
 
 use super::script::{CACHE, STREAM, Setup};
 use crate::core::CoreInput;

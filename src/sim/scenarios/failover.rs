@@ -1,12 +1,12 @@
 //! Failover on etcd, with the default leases and timeouts. Brokers 0 to 2 hold the shards, 0 leads and 3 is the
 //! planner. `b` is the stream's in-sync replica at first and `c` its other follower.
 
+use felix_uring_catalog::etcd::member::{Task, Trouble};
+use felix_uring_catalog::etcd::store::StoreError;
+use felix_uring_catalog::etcd::values::Intent;
 use felix_uring_engine::event_loop::Control;
-use felix_uring_protocol::catalog::etcd::member::{Task, Trouble};
-use felix_uring_protocol::catalog::etcd::store::StoreError;
-use felix_uring_protocol::catalog::etcd::values::Intent;
-use felix_uring_protocol::machines::cache::Operation;
-use felix_uring_protocol::machines::group::GroupOp;
+use felix_uring_machines::cache::Operation;
+use felix_uring_machines::group::GroupOp;
 
 use super::script::{CACHE, STREAM, Setup, key};
 use super::traffic::{Ask, Traffic};

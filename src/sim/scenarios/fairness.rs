@@ -3,7 +3,7 @@
 //!
 //! Broker 0 leads every shard. The floods ask for far more than its core can do.
 
-use felix_uring_protocol::catalog::policy::Quotas;
+use felix_uring_catalog::policy::Quotas;
 use felix_uring_protocol::ids::ShardKind::{self, Cache, Stream};
 
 use super::script::Setup;

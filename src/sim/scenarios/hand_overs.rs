@@ -1,7 +1,7 @@
 //! Hand-overs of a cache that takes long to load, because every read of a disk does. Broker 0 leads at first.
 
 use bytes::Bytes;
-use felix_uring_protocol::catalog::etcd::values::Intent;
+use felix_uring_catalog::etcd::values::Intent;
 use felix_uring_protocol::wire::client::blob::Blob;
 use felix_uring_protocol::wire::client::{Answer, ToClient};
 use serde_json::{Value, json};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::etcd::values::{Intent, Spec};
-use felix_uring_protocol::machines::replication::leader::{CursorPhase, FollowerIdx};
+use felix_uring_catalog::etcd::values::{Intent, Spec};
+use felix_uring_machines::replication::leader::{CursorPhase, FollowerIdx};
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
 use super::script::{CACHE, STREAM, Setup};

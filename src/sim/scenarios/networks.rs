@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::etcd::values::Intent;
+use felix_uring_catalog::etcd::values::Intent;
 use felix_uring_protocol::ids::ShardKind;
 
 use super::script::{STREAM, Setup};

@@ -1,6 +1,6 @@
 //! Scenarios for `quorum`, conditional writes and consumer groups while a shard on etcd changes replicas or leader.
 
-use felix_uring_protocol::machines::group::GroupOp;
+use felix_uring_machines::group::GroupOp;
 use felix_uring_protocol::wire::client::{Answer, ToClient};
 use serde_json::{Value, json};
 

@@ -3,7 +3,7 @@
 //! A script measures a burst, causes some trouble, and lets the cluster be nearly idle for a while. The same burst must
 //! then be served as fast as before. That finds a limit which has stayed behind, whichever machine keeps it.
 
-use felix_uring_protocol::catalog::etcd::values::Intent;
+use felix_uring_catalog::etcd::values::Intent;
 use felix_uring_protocol::ids::ShardKind;
 
 use super::script::{CACHE, STREAM, Setup};

@@ -1,10 +1,10 @@
 //! Corner cases of replication, with a catalog file.
 
-use felix_uring_protocol::machines::cache::Operation;
-use felix_uring_protocol::machines::group::GroupOp;
-use felix_uring_protocol::machines::outcome::PeerCode;
-use felix_uring_protocol::machines::replication::ReplicateBody;
-use felix_uring_protocol::machines::replication::leader::FollowerIdx;
+use felix_uring_machines::cache::Operation;
+use felix_uring_machines::group::GroupOp;
+use felix_uring_machines::outcome::PeerCode;
+use felix_uring_machines::replication::ReplicateBody;
+use felix_uring_machines::replication::leader::FollowerIdx;
 use felix_uring_protocol::wire::internal::Payloads;
 
 use super::script::{CACHE, STREAM, Setup, Tamper, key};

@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use felix_uring_protocol::catalog::Consistency;
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::values::Spec;
+use felix_uring_catalog::Consistency;
+use felix_uring_catalog::etcd::values::Spec;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::wire::client::{Answer, ToClient};
 use serde_json::{Value, json};
 

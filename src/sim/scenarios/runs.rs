@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use felix_uring_protocol::catalog::etcd::values::Intent;
+use felix_uring_catalog::etcd::values::Intent;
+use felix_uring_machines::stream::Label;
 use felix_uring_protocol::ids::ShardKind;
-use felix_uring_protocol::machines::stream::Label;
 use felix_uring_protocol::wire::internal::Payloads;
 
 use super::script::{RunTamper, Setup};

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use felix_uring_engine::event_loop::Control;
+use felix_uring_machines::cache::{CacheRequest, Operation};
+use felix_uring_machines::group::GroupOp;
+use felix_uring_machines::outcome::PeerCode;
+use felix_uring_machines::replication::ReplicateBody;
 use felix_uring_protocol::ids::{ShardId, ShardKind};
-use felix_uring_protocol::machines::cache::{CacheRequest, Operation};
-use felix_uring_protocol::machines::group::GroupOp;
-use felix_uring_protocol::machines::outcome::PeerCode;
-use felix_uring_protocol::machines::replication::ReplicateBody;
 
 use crate::catalog::{Acknowledge, Assignment, Shard, SimCatalog, TENANTS, placed_shard};
 use crate::consumers::GroupAt;

@@ -1,6 +1,6 @@
 //! Disks that hang, on etcd and with the default timeouts. Broker 0 leads at first.
 
-use felix_uring_protocol::catalog::etcd::values::Intent;
+use felix_uring_catalog::etcd::values::Intent;
 use felix_uring_protocol::ids::ShardKind;
 
 use super::script::{CACHE, STREAM, Setup};

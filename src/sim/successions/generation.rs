@@ -4,18 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_uring_protocol::catalog::Consistency;
-use felix_uring_protocol::catalog::etcd::notice::Proposed;
-use felix_uring_protocol::ids::{Generation, NodeId, Offset};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::replication::follower::FollowerRequest;
-use felix_uring_protocol::machines::replication::leader::{
+use felix_uring_catalog::Consistency;
+use felix_uring_catalog::etcd::notice::Proposed;
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::replication::follower::FollowerRequest;
+use felix_uring_machines::replication::leader::{
     Answered, Ask, Asked, Fetched, FollowerFacts, FollowerIdx, InSyncSpec, LogStart, ShardEvent,
     ShardLeader, ShardSpec, ShipLimits,
 };
-use felix_uring_protocol::machines::replication::{
-    FollowerLog, ReplicaLog, ReplicaView, ReplicateBody,
-};
+use felix_uring_machines::replication::{FollowerLog, ReplicaLog, ReplicaView, ReplicateBody};
+use felix_uring_protocol::ids::{Generation, NodeId, Offset};
 use felix_uring_protocol::wire::internal::{Marks, Payloads};
 
 use super::{Choose, Cluster, Disk, Record, Variant};

@@ -1,12 +1,12 @@
 //! A real follower machine over a log in memory, whose writes are durable at once.
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::replication::follower::{DiskWork, FollowerRequest};
-use felix_uring_protocol::machines::replication::leader::Answered;
-use felix_uring_protocol::machines::replication::{
+use felix_uring_machines::replication::follower::{DiskWork, FollowerRequest};
+use felix_uring_machines::replication::leader::Answered;
+use felix_uring_machines::replication::{
     FollowerAction, FollowerLog, History, LogState, ReplicateAnswer,
 };
-use felix_uring_protocol::machines::stream::Label;
+use felix_uring_machines::stream::Label;
 use felix_uring_protocol::wire::internal::Marks;
 
 /// A payload, and its time if it has one.

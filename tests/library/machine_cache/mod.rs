@@ -10,8 +10,8 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::cache::record::ValueRecord;
-use felix_uring_protocol::machines::cache::{
+use felix_uring_machines::cache::record::ValueRecord;
+use felix_uring_machines::cache::{
     Applied, CacheIndex, CounterIndex, Lookup, Overflow, OwnerClock, StagedAdd, StagedWrite,
 };
 use proptest::prelude::*;

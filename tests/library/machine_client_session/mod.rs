@@ -14,9 +14,9 @@ use felix_uring::wire::client::{
     Answer, ClientOffer, ErrorCode, Features, Flags, Frame, FrameError, PublishOutcome, Refusal,
     Request, RetryClass, ServerOffer, ShardOwner, ToBroker,
 };
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::client_code;
-use felix_uring_protocol::machines::client_session::{
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::client_code;
+use felix_uring_machines::client_session::{
     Incoming, OwedId, PublishReply, RefusedFrame, Reply, Requested, StreamAction, StreamDirection,
     StreamLimits, StreamSession, Verdict, Written, classify, classify_error,
 };

@@ -8,14 +8,14 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use felix_uring::ids::{CorrelationId, NodeId};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::backoff::BackoffLimits;
-use felix_uring_protocol::machines::correlation::Family;
-use felix_uring_protocol::machines::handshake::{CloseCause, HELLO_CORRELATION, HandshakeFailure};
-use felix_uring_protocol::machines::outcome::{
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::backoff::BackoffLimits;
+use felix_uring_machines::correlation::Family;
+use felix_uring_machines::handshake::{CloseCause, HELLO_CORRELATION, HandshakeFailure};
+use felix_uring_machines::outcome::{
     ForwardKind, NotSentCause, PeerCode, PeerError, SendResult, UnknownCause,
 };
-use felix_uring_protocol::machines::peer::{
+use felix_uring_machines::peer::{
     Answer, ConnectionEpoch, LinkAction, LinkClose, LinkLimits, LinkPhase, LinkReport, PeerLink,
     Request, StreamSlot,
 };

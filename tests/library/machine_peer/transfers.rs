@@ -1,6 +1,6 @@
 //! Requests on the replication streams, whose timeout leaves out their time on the network.
 
-use felix_uring_protocol::machines::peer::REPLICATION_SLOT;
+use felix_uring_machines::peer::REPLICATION_SLOT;
 
 use super::*;
 

@@ -4,8 +4,8 @@ use std::future::Future;
 use std::process::Stdio;
 
 use felix_uring::wire::internal::ReplicaLog;
-use felix_uring_protocol::backup::log_directory;
-use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_machines::backup::log_directory;
+use felix_uring_protocol::ids::Name;
 use felix_uring_server::local_cluster::CACHE;
 use serde_json::{Value, json};
 

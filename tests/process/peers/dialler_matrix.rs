@@ -167,7 +167,7 @@ fn refused_records() -> Vec<u8> {
     let shaped = felix_uring::wire::internal::refusal(
         felix_uring::wire::internal::Kind::ReplicateRecords,
         GREETING,
-        felix_uring_protocol::machines::outcome::PeerCode::Unauthorized,
+        felix_uring_machines::outcome::PeerCode::Unauthorized,
         Offset(0),
         "scripted",
     );

@@ -8,8 +8,8 @@ use felix_uring::tls::PeerTls;
 use felix_uring::wire::internal::{
     Bootstrap, ErrorCode, Message, Payloads, Rebuild, Records, ReplicaLog,
 };
-use felix_uring_protocol::machines::group::names;
-use felix_uring_protocol::machines::outcome::PeerCode;
+use felix_uring_machines::group::names;
+use felix_uring_machines::outcome::PeerCode;
 use felix_uring_protocol::wire::internal::{
     BackupOp, BackupRequest, Extension, FetchForm, FetchRequest, LogBatch, MultiRecordsWriter,
 };

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::etcd::values::TenantKeys;
-use felix_uring_protocol::catalog::etcd::view::Versioned;
-use felix_uring_protocol::catalog::policy::format_time;
+use felix_uring_catalog::etcd::values::TenantKeys;
+use felix_uring_catalog::etcd::view::Versioned;
+use felix_uring_catalog::policy::format_time;
 use felix_uring_protocol::ids::TenantId;
 use serde_json::json;
 

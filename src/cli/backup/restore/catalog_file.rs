@@ -3,11 +3,11 @@
 
 use std::path::{Path, PathBuf};
 
-use felix_uring_protocol::catalog::etcd::export;
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::{Catalog, CatalogFile};
+use felix_uring_catalog::etcd::export;
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::{Catalog, CatalogFile};
 use felix_uring_protocol::ids::Generation;
+use felix_uring_protocol::ids::Name;
 use toml::{Table, Value};
 
 use crate::backup::files::io_error;

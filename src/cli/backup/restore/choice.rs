@@ -4,7 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::TenantId;
 
 use crate::backup::findings::Findings;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use felix_uring_protocol::backup::{DataFile, Footprint, FootprintMeter, ShardRoom, restore_name};
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::queue::queue_of_spec;
+use felix_uring_catalog::queue::queue_of_spec;
+use felix_uring_machines::backup::{DataFile, Footprint, FootprintMeter, ShardRoom, restore_name};
+use felix_uring_machines::replication::types::logs_of;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, ShardKind};
-use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
 use super::access::removed_tenant;

@@ -16,9 +16,10 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use clap::Args;
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::policy::{format_time, parse_time};
-use felix_uring_protocol::catalog::{Consistency, MAX_REPLICAS, is_plain};
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::policy::{format_time, parse_time};
+use felix_uring_catalog::{Consistency, MAX_REPLICAS, is_plain};
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::units::parse_size;
 use serde_json::json;
 

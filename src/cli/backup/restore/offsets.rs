@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use felix_uring_protocol::backup::{
+use felix_uring_machines::backup::{
     ShardRoom, digest, restore_name, start_of_next_use, start_of_restore, start_of_use,
 };
-use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_protocol::ids::Name;
 use serde_json::json;
 
 use super::Restore;

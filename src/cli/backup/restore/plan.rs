@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 
-use felix_uring_protocol::backup::{
+use felix_uring_catalog::etcd::removal::OFFSET_STEP;
+use felix_uring_catalog::etcd::values::{Spec, TenantKeys};
+use felix_uring_catalog::etcd::view::{Versioned, View};
+use felix_uring_catalog::queue::{queue_of_spec, set_queue};
+use felix_uring_machines::backup::{
     Footprint, SavedShard, is_first_offset, restore_name, start_of_use, totals,
 };
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::removal::OFFSET_STEP;
-use felix_uring_protocol::catalog::etcd::values::{Spec, TenantKeys};
-use felix_uring_protocol::catalog::etcd::view::{Versioned, View};
-use felix_uring_protocol::catalog::queue::{queue_of_spec, set_queue};
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{ShardKind, TenantId};
 use serde_json::{Value, json};
 

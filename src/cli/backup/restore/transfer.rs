@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use felix_uring_protocol::backup::{Footprint, SavedLog};
-use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_machines::backup::{Footprint, SavedLog};
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::wire::internal::BackupOp;
 

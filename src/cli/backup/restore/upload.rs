@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
-use felix_uring_protocol::backup::{Block, SavedLog, TimeLimit, rebase_groups, renumber};
+use felix_uring_machines::backup::{Block, SavedLog, TimeLimit, rebase_groups, renumber};
+use felix_uring_machines::replication::types::logs_of;
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
-use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::wire::internal::{BackupOp, ReplicaLog};
 
 use crate::backup::directory::Directory;

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use felix_uring_client::{Attempt, Client, Fault, request};
-use felix_uring_protocol::machines::group::GroupLimits;
+use felix_uring_machines::group::GroupLimits;
 use felix_uring_protocol::wire::client::Message;
 use felix_uring_protocol::wire::client::later::{self, GroupDefaults, GroupDefaultsView};
 use felix_uring_protocol::wire::client::messages::{GroupDescribe, GroupInfo};

@@ -1,11 +1,11 @@
 //! Answers the backup commands' questions about this broker.
 
-use felix_uring_protocol::backup::{BrokerFacts, ShardRoom, full_access_digest};
-use felix_uring_protocol::catalog::etcd::import::tenant_keys;
-use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_catalog::etcd::import::tenant_keys;
+use felix_uring_machines::backup::{BrokerFacts, ShardRoom, full_access_digest};
+use felix_uring_machines::replication::types::logs_of;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::limits::CACHE_INDEX_BYTES_PER_CORE;
-use felix_uring_protocol::machines::replication::types::logs_of;
 
 use super::restore::sole_writer;
 use crate::event_loop::context::{Context, log_name};

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes};
-use felix_uring_protocol::backup::{
+use felix_uring_machines::backup::{
     BLOCK_BYTES, BrokerFacts, Inquiry, Pins, ShardRoom, UNPINNED, encode_batch,
 };
+use felix_uring_machines::outcome::PeerCode;
+use felix_uring_machines::replication::ReplicateAnswer;
+use felix_uring_machines::scheduler::BACKGROUND;
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::outcome::PeerCode;
-use felix_uring_protocol::machines::replication::ReplicateAnswer;
-use felix_uring_protocol::machines::scheduler::BACKGROUND;
 use felix_uring_protocol::wire::internal::{BackupAnswer, BackupOp, BackupRequest, ReplicaLog};
 use storage_uring::{LogRef, ReadError};
 

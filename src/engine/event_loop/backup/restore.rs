@@ -7,11 +7,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use felix_uring_protocol::backup::{Block, restore_name};
-use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_machines::backup::{Block, restore_name};
+use felix_uring_machines::outcome::PeerCode;
+use felix_uring_machines::stream::Labels;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::outcome::PeerCode;
-use felix_uring_protocol::machines::stream::Labels;
 use felix_uring_protocol::wire::internal::{BackupAnswer, BackupOp, BackupRequest, ReplicaLog};
 use storage_uring::{Completion, ControlEvent, HistoryEntry, LogRef, LogView};
 

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use felix_uring_protocol::machines::cache::record::HEAD_BYTES;
+use felix_uring_machines::cache::record::HEAD_BYTES;
 use storage_uring::LogRef;
 
 use super::{Admitted, CacheKey, Caches};

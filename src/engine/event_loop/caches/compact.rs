@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::cache::{CacheLog, Compaction, CompactionStep};
 use felix_uring_protocol::ids::Generation;
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::cache::{CacheLog, Compaction, CompactionStep};
 use storage_uring::{ControlEvent, LogRef};
 
 use super::load::Purpose;

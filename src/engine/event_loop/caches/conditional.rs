@@ -8,7 +8,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use felix_uring_protocol::machines::cache::CacheRequest;
+use felix_uring_machines::cache::CacheRequest;
 use storage_uring::LogRef;
 
 use super::{Admitted, Cache, Caches, Done};

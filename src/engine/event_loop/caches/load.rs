@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring_machines::cache::record::ValueRecord;
+use felix_uring_machines::cache::{CacheLog, CacheReply, LogIndex};
 use felix_uring_protocol::ids::{ShardId, ShardKind};
-use felix_uring_protocol::machines::cache::record::ValueRecord;
-use felix_uring_protocol::machines::cache::{CacheLog, CacheReply, LogIndex};
 use storage_uring::{LogError, LogKind, LogRef, ReadError};
 
 use super::{Admitted, Cache, CacheKey, Caches, Done};

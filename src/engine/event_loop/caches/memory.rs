@@ -1,8 +1,8 @@
 //! The memory of a core's caches, by tenant.
 
+use felix_uring_machines::cache::CacheLog;
+use felix_uring_machines::shares::{Pool, Tenant};
 use felix_uring_protocol::limits::MAX_STORED_GROUPS_PER_CORE;
-use felix_uring_protocol::machines::cache::CacheLog;
-use felix_uring_protocol::machines::shares::{Pool, Tenant};
 use storage_uring::LogRef;
 
 use super::{Cache, Caches};

@@ -1,4 +1,4 @@
-//! Caches and counters on the core that owns their shard; [`machines::cache`](felix_uring_protocol::machines::cache) decides.
+//! Caches and counters on the core that owns their shard; [`machines::cache`](felix_uring_machines::cache) decides.
 //!
 //! A get is answered from the index. A write is staged, appended, applied to the index when it is
 //! durable, and answered when it is committed.
@@ -21,13 +21,13 @@ mod standby;
 
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::NameMap;
-use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::machines::cache::{
+use felix_uring_catalog::NameMap;
+use felix_uring_machines::cache::{
     Applied, CacheLog, CacheReply, CacheRequest, LogIndex, Lookup, Served, Staged, Versioned,
     Written,
 };
-use felix_uring_protocol::machines::shares::{Queues, Tenant};
+use felix_uring_machines::shares::{Queues, Tenant};
+use felix_uring_protocol::ids::{Generation, ShardId};
 use storage_uring::{Completion, LogRef};
 
 use super::context::{Context, Failure, Response, Slots, Ticket, Writer};

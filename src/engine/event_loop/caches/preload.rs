@@ -6,9 +6,9 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use felix_uring_machines::cache::CacheLog;
+use felix_uring_machines::shares::Tenant;
 use felix_uring_protocol::ids::{ShardId, ShardKind};
-use felix_uring_protocol::machines::cache::CacheLog;
-use felix_uring_protocol::machines::shares::Tenant;
 use storage_uring::LogRef;
 
 use super::load::log_kind;

@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use felix_uring_protocol::machines::cache::{
+use felix_uring_machines::cache::{
     CacheReply, CacheRequest, Operation, Prefixes, Staged, WatchStart,
 };
-use felix_uring_protocol::machines::scheduler::Activity;
+use felix_uring_machines::scheduler::Activity;
 use storage_uring::LogRef;
 
 use super::{Cache, Caches, Done};

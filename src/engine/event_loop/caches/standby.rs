@@ -11,9 +11,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
+use felix_uring_machines::cache::{CacheLog, LogIndex};
+use felix_uring_machines::replication::ReplicaLogKey;
 use felix_uring_protocol::ids::{Generation, ShardId, ShardKind};
-use felix_uring_protocol::machines::cache::{CacheLog, LogIndex};
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
 use felix_uring_protocol::wire::internal::ReplicaLog;
 use storage_uring::{LogRef, ReadBatch, ReadError};
 

@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::notice::{Fenced, Notice};
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::etcd::notice::{Fenced, Notice};
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, NodeId};
 use storage_uring::ControlEvent;
 
@@ -125,8 +125,8 @@ fn accept(cx: &mut Context<impl Host>, view: &View, name: &Name, at: Generation)
 
 #[cfg(test)]
 mod tests {
-    use felix_uring_protocol::catalog::etcd::removal::LEASES_END_AFTER;
-    use felix_uring_protocol::machines::replication::leader::takeover_wait;
+    use felix_uring_catalog::etcd::removal::LEASES_END_AFTER;
+    use felix_uring_machines::replication::leader::takeover_wait;
 
     use crate::event_loop::host::Limits;
 

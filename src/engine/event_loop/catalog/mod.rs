@@ -11,12 +11,13 @@ mod unassigned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::etcd::key::{Key, Name};
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::{Catalog, RouteTable};
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::{Catalog, RouteTable};
+use felix_uring_machines::replication::ReplicateAnswer;
+use felix_uring_machines::replication::types::logs_of;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::machines::replication::ReplicateAnswer;
-use felix_uring_protocol::machines::replication::types::logs_of;
 use storage_uring::{ControlEvent, LogRef, Loss};
 
 use super::EventLoop;

@@ -6,8 +6,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::Catalog;
-use felix_uring_protocol::catalog::etcd::key::Name;
+use felix_uring_catalog::Catalog;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, ShardId};
 use storage_uring::LogRef;
 

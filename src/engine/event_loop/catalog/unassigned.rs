@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::shard::min_in_sync;
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::etcd::shard::min_in_sync;
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_machines::MonoTime;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
-use felix_uring_protocol::machines::MonoTime;
 use storage_uring::{ControlEvent, LogRef};
 
 use super::super::EventLoop;

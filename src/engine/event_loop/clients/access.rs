@@ -11,9 +11,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use felix_uring_protocol::auth::{AuthError, Denial, Refused};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::client_session::{ConnectionClose, ConnectionSession};
+use felix_uring_catalog::auth::{AuthError, Denial, Refused};
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::client_session::{ConnectionClose, ConnectionSession};
 use felix_uring_protocol::wire::client::messages::GroupRecords;
 use felix_uring_protocol::wire::client::{ClientOffer, ErrorCode, Refusal};
 

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use felix_uring_protocol::catalog::{NameMap, RouteTable};
+use felix_uring_catalog::{NameMap, RouteTable};
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::client_code::of_refused_batch;
+use felix_uring_machines::client_session::{OwedId, RefusedFrame};
+use felix_uring_machines::convert::PeerReply;
+use felix_uring_machines::forward::ForwardOp;
+use felix_uring_machines::outcome::Target;
 use felix_uring_protocol::ids::{Generation, NodeId, Offset};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::client_code::of_refused_batch;
-use felix_uring_protocol::machines::client_session::{OwedId, RefusedFrame};
-use felix_uring_protocol::machines::convert::PeerReply;
-use felix_uring_protocol::machines::forward::ForwardOp;
-use felix_uring_protocol::machines::outcome::Target;
 use felix_uring_protocol::wire::client::messages::RefusedReason;
 use felix_uring_protocol::wire::client::{ErrorCode, Refusal, RetryClass, ShardOwner};
 

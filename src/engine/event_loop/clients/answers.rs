@@ -7,11 +7,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring_machines::client_session::{LargeAnswer, Requested};
+use felix_uring_machines::quota::Direction;
+use felix_uring_machines::scheduler::Activity;
+use felix_uring_machines::shares::{Queues, Tenant};
 use felix_uring_protocol::limits::{Limit, MAX_CLIENT_FRAME_BYTES, USUAL_ANSWER_BYTES};
-use felix_uring_protocol::machines::client_session::{LargeAnswer, Requested};
-use felix_uring_protocol::machines::quota::Direction;
-use felix_uring_protocol::machines::scheduler::Activity;
-use felix_uring_protocol::machines::shares::{Queues, Tenant};
 use felix_uring_protocol::wire::client::{Answer, ErrorCode, Refusal};
 
 use super::stream::{Stream, send_frames};

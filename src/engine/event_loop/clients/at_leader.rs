@@ -6,16 +6,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use felix_uring_protocol::auth::{Action, Resource};
-use felix_uring_protocol::catalog::{RouteTable, ShardRoute};
+use felix_uring_catalog::auth::{Action, Resource};
+use felix_uring_catalog::{RouteTable, ShardRoute};
+use felix_uring_machines::client_code::{invalid, of_refused_batch};
+use felix_uring_machines::client_session::{Requested, cursor_error};
+use felix_uring_machines::stream::{CommitRecord, Label, StateAt, TimeSearch, into_events};
+use felix_uring_machines::subscription::StartRefusal;
 use felix_uring_protocol::ids::Offset;
 use felix_uring_protocol::limits::USUAL_ANSWER_BYTES;
-use felix_uring_protocol::machines::client_code::{invalid, of_refused_batch};
-use felix_uring_protocol::machines::client_session::{Requested, cursor_error};
-use felix_uring_protocol::machines::stream::{
-    CommitRecord, Label, StateAt, TimeSearch, into_events,
-};
-use felix_uring_protocol::machines::subscription::StartRefusal;
 use felix_uring_protocol::wire::client::later::{LogStart, LogStartView};
 use felix_uring_protocol::wire::client::messages::{
     Commit, CommitOk, OffsetValue, PublishOk, PublishRefused, RefusedReason, StateChange,

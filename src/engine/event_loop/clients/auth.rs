@@ -5,16 +5,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::auth::key_ring::FETCH_TIMEOUT;
-use felix_uring_protocol::auth::{
+use felix_uring_catalog::StreamRoute;
+use felix_uring_catalog::auth::key_ring::FETCH_TIMEOUT;
+use felix_uring_catalog::auth::{
     Action, AuthError, Denial, Grant, Issue, Refused, Resource, Verified,
 };
-use felix_uring_protocol::catalog::StreamRoute;
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::client_code::of_route_refusal;
+use felix_uring_machines::group::members::Caller;
+use felix_uring_machines::ownership::RouteRefusal;
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::client_code::of_route_refusal;
-use felix_uring_protocol::machines::group::members::Caller;
-use felix_uring_protocol::machines::ownership::RouteRefusal;
 use felix_uring_protocol::wire::client::{
     ErrorCode, Features, Flags, Refusal, Request, ServerOffer,
 };

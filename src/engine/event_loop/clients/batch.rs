@@ -6,10 +6,10 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::{RouteTable, ShardRoute, StreamRoute};
-use felix_uring_protocol::machines::client_session::Written;
-use felix_uring_protocol::machines::prefetch;
-use felix_uring_protocol::machines::stream::Sequenced;
+use felix_uring_catalog::{RouteTable, ShardRoute, StreamRoute};
+use felix_uring_machines::client_session::Written;
+use felix_uring_machines::prefetch;
+use felix_uring_machines::stream::Sequenced;
 use felix_uring_protocol::wire::client::{ProducerSequence, Refusal};
 use felix_uring_protocol::wire::internal::Payloads;
 

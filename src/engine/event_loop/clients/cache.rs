@@ -6,14 +6,14 @@
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use felix_uring_protocol::auth::Action;
-use felix_uring_protocol::catalog::{RouteTable, ShardRoute};
+use felix_uring_catalog::auth::Action;
+use felix_uring_catalog::{RouteTable, ShardRoute};
+use felix_uring_machines::cache::{CacheReply, CacheRequest, Operation};
+use felix_uring_machines::client_code::invalid;
+use felix_uring_machines::client_session::Requested;
+use felix_uring_machines::convert::PeerReply;
+use felix_uring_machines::outcome::Target;
 use felix_uring_protocol::limits::{MAX_CACHE_KEY_BYTES, MAX_RECORD_BYTES, MAX_STR_BYTES};
-use felix_uring_protocol::machines::cache::{CacheReply, CacheRequest, Operation};
-use felix_uring_protocol::machines::client_code::invalid;
-use felix_uring_protocol::machines::client_session::Requested;
-use felix_uring_protocol::machines::convert::PeerReply;
-use felix_uring_protocol::machines::outcome::Target;
 use felix_uring_protocol::wire::client::messages::{
     CacheConditionResult, CacheOk, CacheValue, CounterValue, PlainOk,
 };

@@ -5,8 +5,8 @@
 //! is sent while the tenant is within half as much again, and beyond that one at a time to a connection with nothing
 //! queued. Otherwise it is dropped, and read again once there is room.
 
-use felix_uring_protocol::catalog::NameSet;
-use felix_uring_protocol::machines::shares::{Pool, Tenant};
+use felix_uring_catalog::NameSet;
+use felix_uring_machines::shares::{Pool, Tenant};
 
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Host, Network};

@@ -6,17 +6,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::auth::{Action, Resource};
-use felix_uring_protocol::catalog::RouteTable;
-use felix_uring_protocol::catalog::queue::{GroupOrder, queue_of};
+use felix_uring_catalog::RouteTable;
+use felix_uring_catalog::auth::{Action, Resource};
+use felix_uring_catalog::queue::{GroupOrder, queue_of};
+use felix_uring_machines::cache::CacheFailure;
+use felix_uring_machines::client_code::invalid;
+use felix_uring_machines::client_session::Requested;
+use felix_uring_machines::group::{
+    Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, Probe, SeekTo,
+};
 use felix_uring_protocol::limits::{
     MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES, USUAL_ANSWER_BYTES,
-};
-use felix_uring_protocol::machines::cache::CacheFailure;
-use felix_uring_protocol::machines::client_code::invalid;
-use felix_uring_protocol::machines::client_session::Requested;
-use felix_uring_protocol::machines::group::{
-    Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, Probe, SeekTo,
 };
 use felix_uring_protocol::wire::client::later::{
     CountedGroupPage, GroupDefaults, GroupDefaultsView, GroupList, GroupProbe, GroupRelease,

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::auth::{Action, Resource};
-use felix_uring_protocol::catalog::RouteTable;
+use felix_uring_catalog::RouteTable;
+use felix_uring_catalog::auth::{Action, Resource};
+use felix_uring_machines::client_session::Requested;
 use felix_uring_protocol::limits::USUAL_ANSWER_BYTES;
-use felix_uring_protocol::machines::client_session::Requested;
 use felix_uring_protocol::wire::client::Refusal;
 use felix_uring_protocol::wire::client::group_status::GroupStatus;
 

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::{NameMap, RouteTable, ShardRoute};
+use felix_uring_catalog::{NameMap, RouteTable, ShardRoute};
+use felix_uring_machines::MonoTime;
 use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::client::later::{GroupProbe, Inbound, LaterRequest};
 use felix_uring_protocol::wire::client::{Message, Request, ToBroker};
 

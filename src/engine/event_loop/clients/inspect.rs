@@ -2,8 +2,8 @@
 //!
 //! Any tenant's key can sign `node.view`, so a token sees other tenants only if the catalog names its own an operator.
 
-use felix_uring_protocol::auth::{Action, Resource};
-use felix_uring_protocol::catalog::RouteTable;
+use felix_uring_catalog::RouteTable;
+use felix_uring_catalog::auth::{Action, Resource};
 use felix_uring_protocol::wire::client::messages::{
     InspectedSubscription, OwnedKind, ShardInspect, ShardInspectInfo, ShardInspection,
     SubscriptionCursor, SubscriptionsList, SubscriptionsListInfo,

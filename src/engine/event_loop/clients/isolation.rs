@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::{RouteTable, ShardRoute};
-use felix_uring_protocol::machines::client_code;
-use felix_uring_protocol::machines::client_session::Isolation;
+use felix_uring_catalog::{RouteTable, ShardRoute};
+use felix_uring_machines::client_code;
+use felix_uring_machines::client_session::Isolation;
 use felix_uring_protocol::wire::client::{Refusal, ShardOwner};
 
 use super::Clients;

@@ -36,13 +36,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::{NameMap, NameSet};
-use felix_uring_protocol::machines::client_session::{
+use felix_uring_catalog::{NameMap, NameSet};
+use felix_uring_machines::client_session::{
     CacheRoutes, ClientHabits, ConnectionClose, ConnectionSession, WatchResumes,
 };
-use felix_uring_protocol::machines::quota::Direction;
-use felix_uring_protocol::machines::scheduler::Activity;
-use felix_uring_protocol::machines::stop::NextWrite;
+use felix_uring_machines::quota::Direction;
+use felix_uring_machines::scheduler::Activity;
+use felix_uring_machines::stop::NextWrite;
 use felix_uring_protocol::wire::client::messages::GroupRecords;
 
 use super::context::{Admission, Context, LastWrite, Timer, Waiter};

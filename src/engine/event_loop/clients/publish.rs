@@ -1,10 +1,10 @@
 //! The checks of a publish, and the shard it goes to.
 
-use felix_uring_protocol::auth::Resource;
-use felix_uring_protocol::catalog::{ShardRoute, StreamRoute};
+use felix_uring_catalog::auth::Resource;
+use felix_uring_catalog::{ShardRoute, StreamRoute};
+use felix_uring_machines::client_code::invalid;
+use felix_uring_machines::client_session::{DeclaredWidths, OwedId, Width};
 use felix_uring_protocol::limits::MAX_RECORD_BYTES;
-use felix_uring_protocol::machines::client_code::invalid;
-use felix_uring_protocol::machines::client_session::{DeclaredWidths, OwedId, Width};
 use felix_uring_protocol::wire::client::messages::RefusedReason;
 use felix_uring_protocol::wire::client::publish::PublishView;
 use felix_uring_protocol::wire::client::{

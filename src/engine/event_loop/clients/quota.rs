@@ -7,9 +7,9 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::RouteTable;
+use felix_uring_catalog::RouteTable;
+use felix_uring_machines::quota::Direction;
 use felix_uring_protocol::ids::{ShardId, ShardKind, TenantId};
-use felix_uring_protocol::machines::quota::Direction;
 use felix_uring_protocol::wire::client::later::{GroupProbe, Inbound};
 use felix_uring_protocol::wire::client::{ErrorCode, Message, Refusal, Request, ToBroker};
 

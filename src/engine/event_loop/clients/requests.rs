@@ -3,14 +3,14 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::{Consistency, RouteTable, ShardRoute, StreamRoute};
+use felix_uring_catalog::{Consistency, RouteTable, ShardRoute, StreamRoute};
+use felix_uring_machines::client_code::{invalid, of_indeterminate, of_route_refusal};
+use felix_uring_machines::client_session::{Requested, Width};
+use felix_uring_machines::convert::PeerReply;
+use felix_uring_machines::forward::ForwardOp;
+use felix_uring_machines::outcome::{IndeterminateCause, Target, UnknownCause};
+use felix_uring_machines::ownership::{Load, LocalRoute, RouteRefusal, route_local};
 use felix_uring_protocol::ids::Offset;
-use felix_uring_protocol::machines::client_code::{invalid, of_indeterminate, of_route_refusal};
-use felix_uring_protocol::machines::client_session::{Requested, Width};
-use felix_uring_protocol::machines::convert::PeerReply;
-use felix_uring_protocol::machines::forward::ForwardOp;
-use felix_uring_protocol::machines::outcome::{IndeterminateCause, Target, UnknownCause};
-use felix_uring_protocol::machines::ownership::{Load, LocalRoute, RouteRefusal, route_local};
 use felix_uring_protocol::wire::client::later::{ClockReading, DurableShardsView, LaterRequest};
 use felix_uring_protocol::wire::client::messages::{
     BrokerAddress, CacheShardsView, OwnedKind, ProducerInitOk, RoutingMode, ShardOwnerView,

@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::cache::watch::WatchFilter;
+use felix_uring_machines::client_code::draining;
+use felix_uring_machines::client_session::ROOM_PATIENCE;
+use felix_uring_machines::subscription::StartPosition;
 use felix_uring_protocol::limits::Limit;
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::cache::watch::WatchFilter;
-use felix_uring_protocol::machines::client_code::draining;
-use felix_uring_protocol::machines::client_session::ROOM_PATIENCE;
-use felix_uring_protocol::machines::subscription::StartPosition;
 use felix_uring_protocol::wire::client::{ErrorCode, Refusal};
 
 use super::stream::Stream;

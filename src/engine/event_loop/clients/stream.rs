@@ -4,14 +4,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use felix_uring_protocol::limits::Limit;
-use felix_uring_protocol::machines::client_session::{
+use felix_uring_machines::client_session::{
     DeclaredWidths, Incoming, RefusedFrame, Reply, Requested, StreamAction, StreamDirection,
     StreamSession, Verdict, classify_error, classify_inbound, classify_oversize_beyond,
     classify_publish, session_with_frame_limit,
 };
-use felix_uring_protocol::machines::quota::Direction;
-use felix_uring_protocol::machines::scheduler::Activity;
+use felix_uring_machines::quota::Direction;
+use felix_uring_machines::scheduler::Activity;
+use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::wire::client::later::Inbound;
 use felix_uring_protocol::wire::client::publish::PublishView;
 use felix_uring_protocol::wire::client::{

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::auth::{Action, Resource};
-use felix_uring_protocol::catalog::{RouteTable, ShardRoute};
+use felix_uring_catalog::auth::{Action, Resource};
+use felix_uring_catalog::{RouteTable, ShardRoute};
+use felix_uring_machines::client_code::invalid;
+use felix_uring_machines::client_session::{Requested, cursor_error, subscribed};
+use felix_uring_machines::subscription::{Opened, Readable, StartPosition, Subscription};
 use felix_uring_protocol::ids::Offset;
-use felix_uring_protocol::machines::client_code::invalid;
-use felix_uring_protocol::machines::client_session::{Requested, cursor_error, subscribed};
-use felix_uring_protocol::machines::subscription::{Opened, Readable, StartPosition, Subscription};
 use felix_uring_protocol::wire::client::messages::{EventStreamHello, StartAt, Subscribe};
 use felix_uring_protocol::wire::client::{
     Answer, ErrorCode, Features, Flags, Refusal, RetryClass, encode_message,

@@ -9,21 +9,21 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use felix_uring_protocol::auth::{Denial, Grant};
-use felix_uring_protocol::catalog::{NameMap, NameSet};
-use felix_uring_protocol::ids::{Generation, Offset, ShardId};
-use felix_uring_protocol::limits::SNAPSHOT_KEYS_PER_CORE;
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::cache::watch::{Held, WatchFilter};
-use felix_uring_protocol::machines::client_session::{
+use felix_uring_catalog::auth::{Denial, Grant};
+use felix_uring_catalog::{NameMap, NameSet};
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::cache::watch::{Held, WatchFilter};
+use felix_uring_machines::client_session::{
     EventStreamEnd, event_stream_end, resume_allowance, watch_end,
 };
-use felix_uring_protocol::machines::quota::Direction;
-use felix_uring_protocol::machines::scheduler::Activity;
-use felix_uring_protocol::machines::shares::{Pool, Queues, Tenant};
-use felix_uring_protocol::machines::subscription::{
+use felix_uring_machines::quota::Direction;
+use felix_uring_machines::scheduler::Activity;
+use felix_uring_machines::shares::{Pool, Queues, Tenant};
+use felix_uring_machines::subscription::{
     Delivery, EndReason, Ended, Subscription, SubscriptionLimits, SubscriptionStep,
 };
+use felix_uring_protocol::ids::{Generation, Offset, ShardId};
+use felix_uring_protocol::limits::SNAPSHOT_KEYS_PER_CORE;
 use felix_uring_protocol::wire::client::answers::{ErrorAnswer, SubscriptionLagged};
 use felix_uring_protocol::wire::client::later::SubscriptionEnded;
 use felix_uring_protocol::wire::client::{Answer, ClientOffer, Features, Flags, encode_message};

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use felix_uring_protocol::auth::{Action, Resource};
-use felix_uring_protocol::catalog::RouteTable;
+use felix_uring_catalog::RouteTable;
+use felix_uring_catalog::auth::{Action, Resource};
+use felix_uring_machines::client_code::{invalid, of_route_refusal};
+use felix_uring_machines::client_session::Requested;
+use felix_uring_machines::ownership::RouteRefusal;
+use felix_uring_machines::stream::MAX_TRIM_NOTE_BYTES;
 use felix_uring_protocol::ids::{ShardId, ShardKind};
-use felix_uring_protocol::machines::client_code::{invalid, of_route_refusal};
-use felix_uring_protocol::machines::client_session::Requested;
-use felix_uring_protocol::machines::ownership::RouteRefusal;
-use felix_uring_protocol::machines::stream::MAX_TRIM_NOTE_BYTES;
 use felix_uring_protocol::wire::client::later::{
     DiskHolder, FullDiskTrimOk, NotedCursorError, TrimBefore,
 };

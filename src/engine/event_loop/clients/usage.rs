@@ -2,7 +2,7 @@
 //!
 //! A connection counts for the tenant that authenticated on it first.
 
-use felix_uring_protocol::machines::shares::{Pool, Queues, Tenant};
+use felix_uring_machines::shares::{Pool, Queues, Tenant};
 
 use super::stream::Stream;
 use super::{Clients, Connection};

@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::auth::Action;
-use felix_uring_protocol::catalog::{RouteTable, ShardRoute};
+use felix_uring_catalog::auth::Action;
+use felix_uring_catalog::{RouteTable, ShardRoute};
+use felix_uring_machines::cache::watch::WatchFilter;
+use felix_uring_machines::cache::{CacheReply, CacheRequest, Operation, WatchStart};
+use felix_uring_machines::client_code::invalid;
+use felix_uring_machines::client_session::Requested;
+use felix_uring_machines::subscription::{Readable, StartPosition};
 use felix_uring_protocol::ids::Offset;
 use felix_uring_protocol::limits::Limit;
-use felix_uring_protocol::machines::cache::watch::WatchFilter;
-use felix_uring_protocol::machines::cache::{CacheReply, CacheRequest, Operation, WatchStart};
-use felix_uring_protocol::machines::client_code::invalid;
-use felix_uring_protocol::machines::client_session::Requested;
-use felix_uring_protocol::machines::subscription::{Readable, StartPosition};
 use felix_uring_protocol::wire::client::Refusal;
 use felix_uring_protocol::wire::client::messages::{CacheWatch, CacheWatchStarted, WatchTarget};
 use felix_uring_protocol::wire::routing::{Routing, shard_for_key};

@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::agreement::{Agreement, Time};
-use felix_uring_protocol::machines::client_session::Isolation;
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::agreement::{Agreement, Time};
+use felix_uring_machines::client_session::Isolation;
 
 use super::Context;
 use crate::event_loop::host::{Host, Storage};

@@ -3,10 +3,10 @@
 //! A request whose answer carries stored data reserves [`Room`] first, and its shard refuses to read more than that.
 //! What is written to a stream counts as unread for as long as flow control holds it back.
 
-use felix_uring_protocol::catalog::NameMap;
+use felix_uring_catalog::NameMap;
+use felix_uring_machines::scheduler::IN_FLIGHT_BYTES;
+use felix_uring_machines::shares::{Pool, Tenant};
 use felix_uring_protocol::limits::USUAL_ANSWER_BYTES;
-use felix_uring_protocol::machines::scheduler::IN_FLIGHT_BYTES;
-use felix_uring_protocol::machines::shares::{Pool, Tenant};
 
 use super::{Context, Meter};
 use crate::event_loop::host::{Host, Network};

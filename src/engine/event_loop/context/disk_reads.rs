@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
+use felix_uring_machines::scheduler::{Activity, IN_FLIGHT_BYTES};
+use felix_uring_machines::shares::{Pool, Queues, Tenant};
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::scheduler::{Activity, IN_FLIGHT_BYTES};
-use felix_uring_protocol::machines::shares::{Pool, Queues, Tenant};
 use storage_uring::{LogRef, ReadError};
 
 use super::{Context, ReadResult, Reader, Slots, clip};

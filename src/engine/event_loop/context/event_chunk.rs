@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::stream::{Label, into_events};
+use felix_uring_machines::stream::{Label, into_events};
 use felix_uring_protocol::wire::client::EncodeError;
 use felix_uring_protocol::wire::client::event::EventsView;
 use felix_uring_protocol::wire::internal::RecordRole;

@@ -11,9 +11,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use felix_uring_machines::shares::{Pool, Tenant};
 use felix_uring_protocol::ids::{Generation, ShardId};
 use felix_uring_protocol::limits::Limit;
-use felix_uring_protocol::machines::shares::{Pool, Tenant};
 
 use super::{Context, CoreMessage, Failure, Reply, Request, Response, Slots, Waiter, Work};
 use crate::event_loop::host::{Host, Mesh};

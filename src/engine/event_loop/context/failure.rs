@@ -3,10 +3,10 @@
 use std::fmt;
 use std::sync::Arc;
 
+use felix_uring_machines::cache::CacheFailure;
+use felix_uring_machines::keep::{Cause, Unfinished};
+use felix_uring_machines::outcome::PeerCode;
 use felix_uring_protocol::limits::Limit;
-use felix_uring_protocol::machines::cache::CacheFailure;
-use felix_uring_protocol::machines::keep::{Cause, Unfinished};
-use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::wire::client::{ErrorCode, Refusal};
 
 /// How long a publisher is asked to wait for the workers of a full queue.

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::stream::{Floor, HeadTrim, TrimSearch};
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::stream::{Floor, HeadTrim, TrimSearch};
 use storage_uring::{LogRef, ReadError};
 
 use super::{Context, ReadResult, Reader};

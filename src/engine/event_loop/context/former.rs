@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
+use felix_uring_machines::cache::CacheRequest;
+use felix_uring_machines::group::GroupOp;
+use felix_uring_machines::outcome::Appended;
+use felix_uring_machines::replication::{ReplicaLogKey, ReplicateBody};
 use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::machines::cache::CacheRequest;
-use felix_uring_protocol::machines::group::GroupOp;
-use felix_uring_protocol::machines::outcome::Appended;
-use felix_uring_protocol::machines::replication::{ReplicaLogKey, ReplicateBody};
 use felix_uring_protocol::wire::internal::Payloads;
 
 use super::event_chunk::EventChunk;

@@ -6,12 +6,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use felix_uring_protocol::auth::Grant;
-use felix_uring_protocol::catalog::ShardRoute;
+use felix_uring_catalog::ShardRoute;
+use felix_uring_catalog::auth::Grant;
+use felix_uring_machines::outcome::Appended;
+use felix_uring_machines::shares::Tenant;
+use felix_uring_machines::stream::Labels;
 use felix_uring_protocol::ids::{Generation, Offset, ShardId};
-use felix_uring_protocol::machines::outcome::Appended;
-use felix_uring_protocol::machines::shares::Tenant;
-use felix_uring_protocol::machines::stream::Labels;
 use felix_uring_protocol::wire::internal::{MAX_RUN_ENTRIES, Payloads};
 
 use super::publishers::push_label;

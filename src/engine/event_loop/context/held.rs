@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::NameMap;
+use felix_uring_catalog::NameMap;
+use felix_uring_machines::cache::record::{is_copy, is_delete};
+use felix_uring_machines::shares::Tenant;
+use felix_uring_machines::stream::HeadTrim;
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::cache::record::{is_copy, is_delete};
-use felix_uring_protocol::machines::shares::Tenant;
-use felix_uring_protocol::machines::stream::HeadTrim;
 use storage_uring::{LogKind, LogRef, ReserveUse};
 
 use super::{Context, Writer};

@@ -7,10 +7,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::NameMap;
-use felix_uring_protocol::catalog::queue::{QueueSettings, queue_of, removed_groups};
+use felix_uring_catalog::NameMap;
+use felix_uring_catalog::queue::{QueueSettings, queue_of, removed_groups};
+use felix_uring_machines::keep::{Admission, Keeper, READ_BYTES};
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::keep::{Admission, Keeper, READ_BYTES};
 use storage_uring::LogRef;
 
 use super::{Context, Failure, FullBacklog, ReadResult, Reader};

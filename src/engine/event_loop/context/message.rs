@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use felix_uring_protocol::auth::Grant;
-use felix_uring_protocol::catalog::Catalog;
-use felix_uring_protocol::catalog::etcd::notice::ProposalId;
+use felix_uring_catalog::Catalog;
+use felix_uring_catalog::auth::Grant;
+use felix_uring_catalog::etcd::notice::ProposalId;
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::cache::watch::{Held, WatchFilter};
+use felix_uring_machines::cache::{CacheFailure, CacheLog, CacheReply, CacheRequest};
+use felix_uring_machines::group::members::Caller;
+use felix_uring_machines::group::{GroupOp, GroupRefusal, GroupReply, Probe};
+use felix_uring_machines::outcome::Appended;
+use felix_uring_machines::replication::{ReplicaLogKey, ReplicateAnswer, ReplicateBody};
+use felix_uring_machines::stream::{Produced, Sequenced, StateAt};
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::cache::watch::{Held, WatchFilter};
-use felix_uring_protocol::machines::cache::{CacheFailure, CacheLog, CacheReply, CacheRequest};
-use felix_uring_protocol::machines::group::members::Caller;
-use felix_uring_protocol::machines::group::{GroupOp, GroupRefusal, GroupReply, Probe};
-use felix_uring_protocol::machines::outcome::Appended;
-use felix_uring_protocol::machines::replication::{ReplicaLogKey, ReplicateAnswer, ReplicateBody};
-use felix_uring_protocol::machines::stream::{Produced, Sequenced, StateAt};
 use felix_uring_protocol::wire::client::group_status::GroupStatusView;
 use felix_uring_protocol::wire::client::later::CountedGroup;
 use felix_uring_protocol::wire::client::messages::{

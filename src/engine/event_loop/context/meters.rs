@@ -5,11 +5,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use felix_uring_protocol::catalog::{NameMap, Quotas};
+use felix_uring_catalog::{NameMap, Quotas};
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::quota::{Allowance, CoreUse, Direction, Limiter, Totals, Use};
+use felix_uring_machines::scheduler::Activity;
 use felix_uring_protocol::ids::{ShardId, TenantId};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::quota::{Allowance, CoreUse, Direction, Limiter, Totals, Use};
-use felix_uring_protocol::machines::scheduler::Activity;
 
 use super::{Context, Timer};
 use crate::event_loop::host::Host;

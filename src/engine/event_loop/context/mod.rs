@@ -32,11 +32,11 @@ mod writes;
 use std::sync::Arc;
 use std::time::Instant;
 
-use felix_uring_protocol::auth::Verifier;
-use felix_uring_protocol::catalog::{Catalog, Consistency, NodeIdx, RouteTable};
+use felix_uring_catalog::auth::Verifier;
+use felix_uring_catalog::{Catalog, Consistency, NodeIdx, RouteTable};
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::stop::Stop;
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::stop::Stop;
 
 use super::host::{Host, Limits};
 use super::settings::{CoreSettings, Setup};
@@ -267,9 +267,7 @@ impl<H: Host> Context<H> {
 }
 
 /// The label a refusal of the internal protocol is counted under.
-pub(super) fn peer_code(
-    code: felix_uring_protocol::machines::outcome::PeerCode,
-) -> crate::metrics::PeerCode {
+pub(super) fn peer_code(code: felix_uring_machines::outcome::PeerCode) -> crate::metrics::PeerCode {
     crate::metrics::PeerCode::from_number(code.code())
         .unwrap_or(crate::metrics::PeerCode::Unavailable)
 }

@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use felix_uring_protocol::auth::Grant;
-use felix_uring_protocol::machines::stream::{Labels, PLAIN_LABEL_BYTES, plain_label};
+use felix_uring_catalog::auth::Grant;
+use felix_uring_machines::stream::{Labels, PLAIN_LABEL_BYTES, plain_label};
 use felix_uring_protocol::wire::internal::{Mark, RecordRole};
 
 #[derive(Clone)]

@@ -1,6 +1,6 @@
 //! How long the streams of this core keep their records: tells the storage, and logs what it trimmed.
 //!
-//! The limits are the cluster's ([`Agreement::limits`](felix_uring_protocol::machines::agreement::Agreement::limits)). Beside them each
+//! The limits are the cluster's ([`Agreement::limits`](felix_uring_machines::agreement::Agreement::limits)). Beside them each
 //! log has a bound, which starts at 0.
 //!
 //! Invariant INV-10: the leader of a `Quorum` stream raises its bound to the commit offset, and a follower to the base
@@ -15,9 +15,9 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::RouteTable;
+use felix_uring_catalog::RouteTable;
+use felix_uring_machines::agreement::{Limits, stream_key};
 use felix_uring_protocol::ids::{Namespace, ShardId, ShardKind, StreamName, TenantId};
-use felix_uring_protocol::machines::agreement::{Limits, stream_key};
 use storage_uring::{LogKind, LogName, LogRef, Retention, Trim};
 
 use super::Context;

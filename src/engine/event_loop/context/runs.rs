@@ -8,8 +8,8 @@
 
 use std::sync::Arc;
 
+use felix_uring_machines::outcome::Appended;
 use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::machines::outcome::Appended;
 use felix_uring_protocol::wire::internal::Payloads;
 
 use super::{Context, Failure, Publishers, Reply, Request, Response, Slots, Ticket, Work};

@@ -4,7 +4,7 @@
 //! so a completion that arrives late (after a timeout or a lost connection) finds nothing instead
 //! of somebody else's work.
 
-use felix_uring_protocol::machines::prefetch;
+use felix_uring_machines::prefetch;
 
 /// Waiting work of one kind. Not thread safe; lives on one core.
 pub(crate) struct Slots<T> {

@@ -5,12 +5,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::NameMap;
+use felix_uring_catalog::NameMap;
+use felix_uring_machines::digest::Digester;
+use felix_uring_machines::replication::ReplicaLogKey;
+use felix_uring_machines::shares::{Pool, Tenant};
+use felix_uring_machines::stream::{HeadTrim, Labels, PlainTail};
 use felix_uring_protocol::ids::{Generation, Offset, ShardId, ShardKind};
-use felix_uring_protocol::machines::digest::Digester;
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
-use felix_uring_protocol::machines::shares::{Pool, Tenant};
-use felix_uring_protocol::machines::stream::{HeadTrim, Labels, PlainTail};
 use felix_uring_protocol::wire::internal::FetchAnswer;
 use storage_uring::format::record::RECORD_HEADER_BYTES;
 use storage_uring::{

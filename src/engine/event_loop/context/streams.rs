@@ -1,7 +1,7 @@
 //! Reading streams fairly, and no faster than their answers leave.
 
 use bytes::Bytes;
-use felix_uring_protocol::catalog::NameSet;
+use felix_uring_catalog::NameSet;
 
 use super::Context;
 use crate::event_loop::host::{Host, Network};

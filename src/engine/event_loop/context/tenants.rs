@@ -3,11 +3,11 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::catalog::{Catalog, NameMap};
+use felix_uring_catalog::{Catalog, NameMap};
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::scheduler::{Activity, Scheduler};
+use felix_uring_machines::shares::{Cap, Pool, Queues, Tenant};
 use felix_uring_protocol::ids::TenantId;
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::scheduler::{Activity, Scheduler};
-use felix_uring_protocol::machines::shares::{Cap, Pool, Queues, Tenant};
 
 use super::{Context, Request, Ticket, Work};
 use crate::event_loop::host::Host;

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::quota::Direction;
 use felix_uring_protocol::ids::{NodeId, TenantId};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::quota::Direction;
 
 use super::{Context, GroupKey, Host};
 use crate::transport::{ConnId, StreamId};

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::cache::CacheRequest;
+use felix_uring_machines::cache::watch::WatchFilter;
+use felix_uring_machines::client_session::{OwedId, Requested};
+use felix_uring_machines::forward::ForwardOp;
+use felix_uring_machines::shares::Tenant;
+use felix_uring_machines::stream::{StateAt, TimeSearch};
+use felix_uring_machines::subscription::StartPosition;
 use felix_uring_protocol::ids::{CorrelationId, Generation, Offset, ShardId};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::cache::CacheRequest;
-use felix_uring_protocol::machines::cache::watch::WatchFilter;
-use felix_uring_protocol::machines::client_session::{OwedId, Requested};
-use felix_uring_protocol::machines::forward::ForwardOp;
-use felix_uring_protocol::machines::shares::Tenant;
-use felix_uring_protocol::machines::stream::{StateAt, TimeSearch};
-use felix_uring_protocol::machines::subscription::StartPosition;
 use felix_uring_protocol::wire::client::Features;
 use felix_uring_protocol::wire::client::messages::StreamRecord;
 use felix_uring_protocol::wire::internal::Kind;

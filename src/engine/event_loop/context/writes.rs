@@ -5,11 +5,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::NameMap;
+use felix_uring_catalog::NameMap;
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::admission::{Admission, EXPIRY_PERIOD, Path, Permit};
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::limits::Limit;
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::admission::{Admission, EXPIRY_PERIOD, Path, Permit};
 
 use super::{Alarm, Context, Failure, Request, Ticket, Timer};
 use crate::event_loop::host::{Decision, Host, Storage};

@@ -1,4 +1,4 @@
-//! The [`Admission`](felix_uring_protocol::machines::admission) of forwarded writes.
+//! The [`Admission`](felix_uring_machines::admission) of forwarded writes.
 //!
 //! Once a write is sent, a timeout leaves its outcome unknown. So if the network or the owner is too slow, writes wait
 //! here, where they can still be refused. Reads pass them.
@@ -8,10 +8,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::admission::{EXPIRY_PERIOD, Path, Permit};
+use felix_uring_machines::outcome::Target;
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::admission::{EXPIRY_PERIOD, Path, Permit};
-use felix_uring_protocol::machines::outcome::Target;
 
 use super::{ForwardBody, ForwardFailure, ForwardWork, Forwards, counts, current_owner};
 use crate::event_loop::context::{Context, Timer};

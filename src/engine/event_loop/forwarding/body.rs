@@ -4,12 +4,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use felix_uring_protocol::auth::Grant;
+use felix_uring_catalog::auth::Grant;
+use felix_uring_machines::cache::{CacheRequest, Operation};
+use felix_uring_machines::forward::ForwardOp;
+use felix_uring_machines::outcome::{ForwardKind, Target};
 use felix_uring_protocol::ids::{CorrelationId, ShardId};
 use felix_uring_protocol::limits::MAX_STR_BYTES;
-use felix_uring_protocol::machines::cache::{CacheRequest, Operation};
-use felix_uring_protocol::machines::forward::ForwardOp;
-use felix_uring_protocol::machines::outcome::{ForwardKind, Target};
 use felix_uring_protocol::wire::internal::{
     AckMode, CacheOp, Credential, EncodeError, Extension, Message, Payloads, ShardRef, Text,
     encode_into, forward_publish_parts_in,

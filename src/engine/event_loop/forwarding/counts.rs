@@ -1,7 +1,7 @@
 //! The metrics of forwards. They count the requests of clients, of which one forward may carry several.
 
-use felix_uring_protocol::machines::convert::PeerReply;
-use felix_uring_protocol::machines::outcome::{
+use felix_uring_machines::convert::PeerReply;
+use felix_uring_machines::outcome::{
     IndeterminateCause, NotSentCause, PeerCode, Refused, SendResult, UnknownCause,
 };
 

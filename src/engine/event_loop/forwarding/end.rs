@@ -1,10 +1,10 @@
 //! How a forward ends, and what its client is told of a failure.
 
-use felix_uring_protocol::machines::cache::CacheFailure;
-use felix_uring_protocol::machines::client_code::{draining, of_indeterminate, of_refused};
-use felix_uring_protocol::machines::convert::PeerReply;
-use felix_uring_protocol::machines::forward::ForwardOp;
-use felix_uring_protocol::machines::outcome::{
+use felix_uring_machines::cache::CacheFailure;
+use felix_uring_machines::client_code::{draining, of_indeterminate, of_refused};
+use felix_uring_machines::convert::PeerReply;
+use felix_uring_machines::forward::ForwardOp;
+use felix_uring_machines::outcome::{
     IndeterminateCause, Outcome, PeerCode, PeerError, Refused, Target,
 };
 use felix_uring_protocol::wire::client::{ErrorCode, Refusal, RetryClass};

@@ -19,18 +19,18 @@ mod stop;
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
-use felix_uring_protocol::catalog::{NameSet, RouteTable};
-use felix_uring_protocol::ids::{NodeId, ShardId};
-use felix_uring_protocol::machines::admission::{Admission, Permit};
-use felix_uring_protocol::machines::cache::CacheReply;
-use felix_uring_protocol::machines::convert::PeerReply;
-use felix_uring_protocol::machines::forward::Step;
-use felix_uring_protocol::machines::forward_order::Turn;
-use felix_uring_protocol::machines::outcome::{
+use felix_uring_catalog::{NameSet, RouteTable};
+use felix_uring_machines::admission::{Admission, Permit};
+use felix_uring_machines::cache::CacheReply;
+use felix_uring_machines::convert::PeerReply;
+use felix_uring_machines::forward::Step;
+use felix_uring_machines::forward_order::Turn;
+use felix_uring_machines::outcome::{
     ForwardKind, PeerCode, PeerError, Refused, SendResult, Target, UnknownCause,
 };
-use felix_uring_protocol::machines::ownership::SHUTTING_DOWN;
-use felix_uring_protocol::machines::peer::Placed;
+use felix_uring_machines::ownership::SHUTTING_DOWN;
+use felix_uring_machines::peer::Placed;
+use felix_uring_protocol::ids::{NodeId, ShardId};
 
 use super::context::{Alarm, Context, Failure, Reply, Response, Slots, Timer};
 use super::host::Host;

@@ -5,10 +5,10 @@
 use std::collections::hash_map::Entry;
 use std::hash::{BuildHasher, BuildHasherDefault};
 
-use felix_uring_protocol::catalog::{NameHasher, NameMap};
+use felix_uring_catalog::{NameHasher, NameMap};
+use felix_uring_machines::forward_order::{OrderChain, Turn};
+use felix_uring_machines::peer::StreamSlot;
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use felix_uring_protocol::machines::forward_order::{OrderChain, Turn};
-use felix_uring_protocol::machines::peer::StreamSlot;
 
 use crate::transport::{ConnId, StreamId};
 

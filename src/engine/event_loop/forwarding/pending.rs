@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::admission::Permit;
-use felix_uring_protocol::machines::convert::family_of_op;
-use felix_uring_protocol::machines::forward::Forward;
-use felix_uring_protocol::machines::outcome::{ForwardKind, NotSentCause, Target};
-use felix_uring_protocol::machines::peer::{self, Placed, StreamSlot, Streams};
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::admission::Permit;
+use felix_uring_machines::convert::family_of_op;
+use felix_uring_machines::forward::Forward;
+use felix_uring_machines::outcome::{ForwardKind, NotSentCause, Target};
+use felix_uring_machines::peer::{self, Placed, StreamSlot, Streams};
 
 use super::admission::Unsent;
 use super::order::{ChainId, ForwardOrders};

@@ -10,15 +10,15 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::{NodeIdx, ShardRoute};
+use felix_uring_catalog::{NodeIdx, ShardRoute};
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::admission::Permit;
+use felix_uring_machines::convert::{PeerReply, failure_of_entry};
+use felix_uring_machines::forward_order::Turn;
+use felix_uring_machines::outcome::{ForwardKind, SendResult, Target, UnknownCause};
+use felix_uring_machines::peer::StreamSlot;
+use felix_uring_machines::shares::Tenant;
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::admission::Permit;
-use felix_uring_protocol::machines::convert::{PeerReply, failure_of_entry};
-use felix_uring_protocol::machines::forward_order::Turn;
-use felix_uring_protocol::machines::outcome::{ForwardKind, SendResult, Target, UnknownCause};
-use felix_uring_protocol::machines::peer::StreamSlot;
-use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::wire::internal::{
     EntryOutcome, MAX_RUN_ENTRIES, OutgoingSection, Payloads, RunAnswer, RunEntry,
 };

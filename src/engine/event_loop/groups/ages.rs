@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use felix_uring_protocol::catalog::NameMap;
-use felix_uring_protocol::machines::stream::Label;
+use felix_uring_catalog::NameMap;
+use felix_uring_machines::stream::Label;
 use storage_uring::{LogRef, ReadBatch};
 
 use super::{Context, Host, Storage};

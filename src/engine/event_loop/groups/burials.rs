@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use felix_uring_protocol::machines::group::members::{Burial, Cause};
+use felix_uring_machines::group::members::{Burial, Cause};
 use storage_uring::offsets::Offsets;
 
 use super::{Context, GroupKey, Host};

@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
+use felix_uring_machines::group::members::WatchedGroup;
+use felix_uring_machines::group::queue::QueueGroup;
+use felix_uring_machines::group::stored::GroupLogs;
+use felix_uring_machines::group::{GroupOp, GroupRefusal, SeekTo};
+use felix_uring_machines::keep::{Admission, Cause, Keeper, Unfinished};
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::group::members::WatchedGroup;
-use felix_uring_protocol::machines::group::queue::QueueGroup;
-use felix_uring_protocol::machines::group::stored::GroupLogs;
-use felix_uring_protocol::machines::group::{GroupOp, GroupRefusal, SeekTo};
-use felix_uring_protocol::machines::keep::{Admission, Cause, Keeper, Unfinished};
 use storage_uring::LogRef;
 
 use super::stored::{GROUP_LOGS, load_logs, logs_of};

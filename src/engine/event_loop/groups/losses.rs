@@ -9,10 +9,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::NameMap;
+use felix_uring_catalog::NameMap;
+use felix_uring_machines::group::queue::QueueGroup;
+use felix_uring_machines::group::stored::GroupLogs;
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::group::queue::QueueGroup;
-use felix_uring_protocol::machines::group::stored::GroupLogs;
 use storage_uring::LogRef;
 
 use super::stored::{led_stream, load_logs, logs_of, stream_groups};

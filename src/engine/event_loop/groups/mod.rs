@@ -1,4 +1,4 @@
-//! Consumer groups on the core that owns their shard; [`machines::group`](felix_uring_protocol::machines::group) decides.
+//! Consumer groups on the core that owns their shard; [`machines::group`](felix_uring_machines::group) decides.
 //!
 //! This file finds a group's machine, or restores it from the shard's cursor and dead-letter logs,
 //! which are caches. [`drive`] carries out what the machine wants.
@@ -28,17 +28,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::catalog::NameMap;
+use felix_uring_catalog::NameMap;
+use felix_uring_machines::cache::{CacheFailure, CacheLog};
+use felix_uring_machines::group::entry::{KnownEnds, restore};
+use felix_uring_machines::group::members::WatchedGroup;
+use felix_uring_machines::group::progress::Progress;
+use felix_uring_machines::group::queue::QueueGroup;
+use felix_uring_machines::group::{Group, GroupAction, GroupOp, GroupRefusal};
+use felix_uring_machines::replication::leader::Readable;
+use felix_uring_machines::shares::{Pool, Tenant};
 use felix_uring_protocol::ids::{Generation, ShardId};
 use felix_uring_protocol::limits::{Limit, MAX_GROUP_HELD_PER_CORE};
-use felix_uring_protocol::machines::cache::{CacheFailure, CacheLog};
-use felix_uring_protocol::machines::group::entry::{KnownEnds, restore};
-use felix_uring_protocol::machines::group::members::WatchedGroup;
-use felix_uring_protocol::machines::group::progress::Progress;
-use felix_uring_protocol::machines::group::queue::QueueGroup;
-use felix_uring_protocol::machines::group::{Group, GroupAction, GroupOp, GroupRefusal};
-use felix_uring_protocol::machines::replication::leader::Readable;
-use felix_uring_protocol::machines::shares::{Pool, Tenant};
 use storage_uring::LogRef;
 
 use super::caches::Caches;
@@ -59,7 +59,7 @@ const MAX_WAIT: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(crate) struct Groups {
     /// When the metrics of the groups are updated next.
-    lag_due: felix_uring_protocol::machines::MonoTime,
+    lag_due: felix_uring_machines::MonoTime,
     shards: NameMap<Arc<ShardId>, BTreeMap<Arc<str>, Running>>,
     wakeups: wakeups::Wakeups,
     running: Pool,

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use felix_uring_protocol::machines::MonoTime;
+use felix_uring_machines::MonoTime;
 use storage_uring::ReadBatch;
 
 /// The records that all groups of a core have read ahead.

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
+use felix_uring_machines::cache::CacheLog;
+use felix_uring_machines::group::queue::QueueGroup;
+use felix_uring_machines::shares::Tenant;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::limits::{Limit, MAX_GROUP_HELD_PER_CORE, MAX_GROUPS_PER_CORE};
-use felix_uring_protocol::machines::cache::CacheLog;
-use felix_uring_protocol::machines::group::queue::QueueGroup;
-use felix_uring_protocol::machines::shares::Tenant;
 
 use super::{Caches, Context, GroupKey, Groups, Host};
 

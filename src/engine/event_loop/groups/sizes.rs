@@ -9,9 +9,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::NameMap;
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::keep::{READ_BYTES, RECORD_OVERHEAD_BYTES};
+use felix_uring_catalog::NameMap;
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::keep::{READ_BYTES, RECORD_OVERHEAD_BYTES};
 use felix_uring_protocol::wire::client::group_status::RewindView;
 use storage_uring::{LogRef, ReadBatch};
 

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::etcd::removal::OFFSET_STEP;
+use felix_uring_catalog::etcd::removal::OFFSET_STEP;
+use felix_uring_machines::cache::CacheLog;
+use felix_uring_machines::group::entry::KnownEnds;
+use felix_uring_machines::group::queue::QueueGroup;
+use felix_uring_machines::group::stored::{GroupLogs, StoredGroup};
 use felix_uring_protocol::ids::{ShardId, ShardKind};
-use felix_uring_protocol::machines::cache::CacheLog;
-use felix_uring_protocol::machines::group::entry::KnownEnds;
-use felix_uring_protocol::machines::group::queue::QueueGroup;
-use felix_uring_protocol::machines::group::stored::{GroupLogs, StoredGroup};
 use storage_uring::{LogKind, LogRef};
 
 use super::{Caches, Context, Failure, GroupKey, Groups, Host, Leading, Storage};

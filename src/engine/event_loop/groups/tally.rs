@@ -7,9 +7,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use felix_uring_machines::group::names::Sighting;
+use felix_uring_machines::group::stored::StoredGroup;
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::group::names::Sighting;
-use felix_uring_protocol::machines::group::stored::StoredGroup;
 use storage_uring::LogRef;
 
 use super::stored::{logs_of, names_key, stream_groups};

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::NameMap;
+use felix_uring_catalog::NameMap;
 use felix_uring_protocol::ids::ShardId;
 
 use super::GroupKey;
 
-/// Each shard's groups by their [`Group::wakes_at_base`](felix_uring_protocol::machines::group::Group::wakes_at_base).
+/// Each shard's groups by their [`Group::wakes_at_base`](felix_uring_machines::group::Group::wakes_at_base).
 #[derive(Default)]
 pub(super) struct Wakeups(NameMap<Arc<ShardId>, BTreeSet<(u64, Arc<str>)>>);
 

@@ -7,14 +7,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use felix_uring_protocol::catalog::NameMap;
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::notice::{Fenced, Notice};
+use felix_uring_catalog::NameMap;
+use felix_uring_catalog::etcd::notice::{Fenced, Notice};
+use felix_uring_machines::convert::PeerReply;
+use felix_uring_machines::outcome::SendResult;
+use felix_uring_machines::peer::REPLICATION_SLOT;
+use felix_uring_machines::replication::types::logs_of;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId};
-use felix_uring_protocol::machines::convert::PeerReply;
-use felix_uring_protocol::machines::outcome::SendResult;
-use felix_uring_protocol::machines::peer::REPLICATION_SLOT;
-use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::wire::internal::{Extension, ShardRef};
 
 use super::{Links, Requester};

@@ -4,11 +4,11 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use felix_uring_machines::convert::PeerReply;
+use felix_uring_machines::outcome::{PeerCode, SendResult};
+use felix_uring_machines::peer::REPLICATION_SLOT;
+use felix_uring_machines::replication::leader::Answered;
 use felix_uring_protocol::ids::{CorrelationId, NodeId};
-use felix_uring_protocol::machines::convert::PeerReply;
-use felix_uring_protocol::machines::outcome::{PeerCode, SendResult};
-use felix_uring_protocol::machines::peer::REPLICATION_SLOT;
-use felix_uring_protocol::machines::replication::leader::Answered;
 use felix_uring_protocol::wire::internal::{Extension, ExtensionKind, FetchAnswer, FetchRequest};
 
 use super::{Links, Requester, own_request};

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use felix_uring_machines::group::names;
+use felix_uring_machines::peer::StreamSlot;
 use felix_uring_protocol::ids::{CorrelationId, NodeId};
-use felix_uring_protocol::machines::group::names;
-use felix_uring_protocol::machines::peer::StreamSlot;
 use felix_uring_protocol::wire::internal::Extension;
 
 use super::{Links, Requester, own_request};

@@ -4,13 +4,13 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use felix_uring_protocol::ids::{CorrelationId, NodeId};
-use felix_uring_protocol::machines::convert::{BadAnswer, PeerReply, decode_answer};
-use felix_uring_protocol::machines::handshake::CloseCause;
-use felix_uring_protocol::machines::outcome::{Appended, SendResult};
-use felix_uring_protocol::machines::peer::{
+use felix_uring_machines::convert::{BadAnswer, PeerReply, decode_answer};
+use felix_uring_machines::handshake::CloseCause;
+use felix_uring_machines::outcome::{Appended, SendResult};
+use felix_uring_machines::peer::{
     ALL_STREAMS, Answer, ConnectionEpoch, LinkClose, LinkPhase, PeerLink, StreamSlot,
 };
+use felix_uring_protocol::ids::{CorrelationId, NodeId};
 use felix_uring_protocol::wire::internal::{
     CredentialHandles, Extension, ExtensionKind, Frame, FrameReader, Hello, Message, RunAnswer,
     Text, encode,

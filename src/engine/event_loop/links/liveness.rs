@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::etcd::notice::Notice;
-use felix_uring_protocol::catalog::etcd::values::Id;
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::etcd::notice::Notice;
+use felix_uring_catalog::etcd::values::Id;
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_machines::peer::{Heartbeat, LinkPhase, PINGS_TO_SILENCE};
 use felix_uring_protocol::ids::NodeId;
-use felix_uring_protocol::machines::peer::{Heartbeat, LinkPhase, PINGS_TO_SILENCE};
 
 use super::{Leader, Link, Links};
 use crate::event_loop::context::{Context, Timer};

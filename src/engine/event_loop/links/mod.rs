@@ -19,14 +19,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_uring_protocol::catalog::NameMap;
-use felix_uring_protocol::ids::{CorrelationId, NodeId};
-use felix_uring_protocol::machines::convert::PeerReply;
-use felix_uring_protocol::machines::correlation::Family;
-use felix_uring_protocol::machines::outcome::{ForwardKind, NotSentCause, SendResult};
-use felix_uring_protocol::machines::peer::{
+use felix_uring_catalog::NameMap;
+use felix_uring_machines::convert::PeerReply;
+use felix_uring_machines::correlation::Family;
+use felix_uring_machines::outcome::{ForwardKind, NotSentCause, SendResult};
+use felix_uring_machines::peer::{
     ConnectionEpoch, LinkAction, LinkPhase, LinkReport, Placed, Request, StreamSlot,
 };
+use felix_uring_protocol::ids::{CorrelationId, NodeId};
 use felix_uring_protocol::wire::internal::{Extension, RunAnswer};
 
 use super::context::{Context, Slots};

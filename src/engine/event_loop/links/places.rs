@@ -1,8 +1,8 @@
 //! The places for forwards on a link, which tenants share. Replication and the broker's own requests have others.
 
+use felix_uring_machines::peer::LinkLimits;
+use felix_uring_machines::shares::{Pool, Tenant};
 use felix_uring_protocol::limits::MAX_INTERNAL_BODY_BYTES;
-use felix_uring_protocol::machines::peer::LinkLimits;
-use felix_uring_protocol::machines::shares::{Pool, Tenant};
 
 use super::{LinkId, Links};
 use crate::event_loop::context::Context;

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::machines::backoff::Severity;
-use felix_uring_protocol::machines::handshake::{CloseCause, HandshakeFailure};
-use felix_uring_protocol::machines::peer::{LinkClose, LinkPhase, LinkReport};
+use felix_uring_machines::backoff::Severity;
+use felix_uring_machines::handshake::{CloseCause, HandshakeFailure};
+use felix_uring_machines::peer::{LinkClose, LinkPhase, LinkReport};
 
 use super::link::Link;
 use crate::event_loop::context::Context;

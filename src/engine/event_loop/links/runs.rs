@@ -4,10 +4,10 @@
 //! of run gets each publish as kind 22.
 
 use bytes::Bytes;
+use felix_uring_machines::correlation::Family;
+use felix_uring_machines::outcome::ForwardKind;
+use felix_uring_machines::peer::{Request, StreamSlot};
 use felix_uring_protocol::ids::{CorrelationId, NodeId, TenantId};
-use felix_uring_protocol::machines::correlation::Family;
-use felix_uring_protocol::machines::outcome::ForwardKind;
-use felix_uring_protocol::machines::peer::{Request, StreamSlot};
 use felix_uring_protocol::wire::internal::{
     Credential, Extension, OutgoingSection, RunAnswer, SharedRunHead, run_frame,
 };

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use felix_uring_protocol::catalog::RouteTable;
-use felix_uring_protocol::ids::{NodeId, ShardKind};
-use felix_uring_protocol::machines::agreement::{
+use felix_uring_catalog::RouteTable;
+use felix_uring_machines::agreement::{
     Concern, LimitTable, Limits, NAMES_KEPT_GROUPS, OBEYS_TRIMS, Report, Survey, kept_groups_row,
 };
-use felix_uring_protocol::machines::convert::PeerReply;
-use felix_uring_protocol::machines::outcome::SendResult;
-use felix_uring_protocol::machines::peer::{Request, StreamSlot};
+use felix_uring_machines::convert::PeerReply;
+use felix_uring_machines::outcome::SendResult;
+use felix_uring_machines::peer::{Request, StreamSlot};
+use felix_uring_protocol::ids::{NodeId, ShardKind};
 
 use super::{Links, Requester};
 use crate::event_loop::context::{Context, key_of_queue, key_of_stream};

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
+use felix_uring_machines::agreement::Report;
+use felix_uring_machines::convert::PeerReply;
+use felix_uring_machines::outcome::SendResult;
+use felix_uring_machines::quota::decode_report;
 use felix_uring_protocol::ids::NodeId;
-use felix_uring_protocol::machines::agreement::Report;
-use felix_uring_protocol::machines::convert::PeerReply;
-use felix_uring_protocol::machines::outcome::SendResult;
-use felix_uring_protocol::machines::quota::decode_report;
 
 use super::{Links, Requester, survey};
 use crate::event_loop::context::Context;

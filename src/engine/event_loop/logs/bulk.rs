@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::catalog::NameMap;
+use felix_uring_catalog::NameMap;
 use felix_uring_protocol::ids::{Generation, Offset, ShardId};
 use felix_uring_protocol::wire::internal::Payloads;
 use storage_uring::Completion;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use felix_uring_machines::stream::{COPY_MARK, CarryStep, CarryView, Labels, Obstacle};
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
-use felix_uring_protocol::machines::stream::{COPY_MARK, CarryStep, CarryView, Labels, Obstacle};
 use storage_uring::{LogRef, ReadError};
 
 use super::Logs;

@@ -5,17 +5,17 @@
 //! those are committed, and fails with them.
 //!
 //! Bounds: requests wait for the log to be read within bounds of number, bytes and time, and are then
-//! refused as not ready. Memory is bounded by [`felix_uring_protocol::machines::stream::IndexLimits`].
+//! refused as not ready. Memory is bounded by [`felix_uring_machines::stream::IndexLimits`].
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::auth::Grant;
-use felix_uring_protocol::catalog::NameMap;
+use felix_uring_catalog::NameMap;
+use felix_uring_catalog::auth::Grant;
+use felix_uring_machines::shares::{Pool, Tenant};
+use felix_uring_machines::stream::{Carry, Labels, Sequenced, StreamIndex};
 use felix_uring_protocol::ids::{Generation, ShardId};
 use felix_uring_protocol::limits::Limit;
-use felix_uring_protocol::machines::shares::{Pool, Tenant};
-use felix_uring_protocol::machines::stream::{Carry, Labels, Sequenced, StreamIndex};
 use felix_uring_protocol::wire::internal::{Mark, Payloads, RecordRole};
 use storage_uring::{Completion, LogRef, ReadError};
 

@@ -13,10 +13,10 @@ mod watch;
 
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::NameMap;
+use felix_uring_catalog::NameMap;
+use felix_uring_machines::cache::watch::WatchFilter;
+use felix_uring_machines::outcome::Appended;
 use felix_uring_protocol::ids::{Generation, Offset, ShardId};
-use felix_uring_protocol::machines::cache::watch::WatchFilter;
-use felix_uring_protocol::machines::outcome::Appended;
 use felix_uring_protocol::wire::internal::Payloads;
 use storage_uring::{Completion, LogRef};
 

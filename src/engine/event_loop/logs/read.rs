@@ -6,8 +6,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use felix_uring_machines::replication::leader::Readable;
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::replication::leader::Readable;
 use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::Logs;

@@ -5,8 +5,8 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::keep::Keeper;
-use felix_uring_protocol::machines::stream::{COPY_MARK, HeadTrim, Labels, empty_copy};
+use felix_uring_machines::keep::Keeper;
+use felix_uring_machines::stream::{COPY_MARK, HeadTrim, Labels, empty_copy};
 use storage_uring::{ControlEvent, LogRef};
 
 use super::Logs;

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_uring_machines::cache::watch::{Held, WatchFilter, changed_key, event_of};
+use felix_uring_machines::client_session::LargeAnswer;
 use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::machines::cache::watch::{Held, WatchFilter, changed_key, event_of};
-use felix_uring_protocol::machines::client_session::LargeAnswer;
 use storage_uring::{LogRef, ReadBatch, ReadError};
 
 use super::Logs;

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_uring_protocol::catalog::{ShardRoute, StreamRoute};
+use felix_uring_catalog::{ShardRoute, StreamRoute};
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::outcome::PeerCode;
+use felix_uring_machines::replication::ReplicaLogKey;
+use felix_uring_machines::replication::types::kind_of;
+use felix_uring_machines::shares::Tenant;
 use felix_uring_protocol::ids::CorrelationId;
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::outcome::PeerCode;
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
-use felix_uring_protocol::machines::replication::types::kind_of;
-use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::wire::internal::{
     BatchAnswer, BatchInFrame, Extension, Kind, ShardRef, Text,
 };

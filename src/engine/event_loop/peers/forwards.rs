@@ -6,15 +6,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use felix_uring_protocol::auth::{Action, Grant, Refused, Resource, Verifier};
-use felix_uring_protocol::catalog::ShardRoute;
+use felix_uring_catalog::ShardRoute;
+use felix_uring_catalog::auth::{Action, Grant, Refused, Resource, Verifier};
+use felix_uring_machines::cache::{CacheFailure, CacheRequest};
+use felix_uring_machines::convert::forward_op_of;
+use felix_uring_machines::outcome::{PeerCode, Target};
+use felix_uring_machines::ownership::{CredentialVerdict, ForwardAdmission, Load, admit_forward};
 use felix_uring_protocol::ids::{CorrelationId, Generation, ShardKind};
-use felix_uring_protocol::machines::cache::{CacheFailure, CacheRequest};
-use felix_uring_protocol::machines::convert::forward_op_of;
-use felix_uring_protocol::machines::outcome::{PeerCode, Target};
-use felix_uring_protocol::machines::ownership::{
-    CredentialVerdict, ForwardAdmission, Load, admit_forward,
-};
 use felix_uring_protocol::wire::internal::{
     CacheOp, Credential, ForwardPublish, Kind, Message, MultiPublish, NotLeader, Text,
 };

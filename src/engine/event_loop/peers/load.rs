@@ -6,9 +6,9 @@
 //! That larger limit also applies while forwards end slowly. Unread ones would then use up their timeout where this broker
 //! cannot see their age.
 
-use felix_uring_protocol::catalog::NameSet;
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::shares::{Pool, Tenant};
+use felix_uring_catalog::NameSet;
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::shares::{Pool, Tenant};
 
 use super::stream::StreamState;
 use crate::event_loop::context::Context;

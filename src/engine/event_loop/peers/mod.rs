@@ -17,9 +17,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::NameMap;
-use felix_uring_protocol::machines::handshake::{ListenerAction, ListenerHandshake, PeerIdentity};
-use felix_uring_protocol::machines::stop::NextWrite;
+use felix_uring_catalog::NameMap;
+use felix_uring_machines::handshake::{ListenerAction, ListenerHandshake, PeerIdentity};
+use felix_uring_machines::stop::NextWrite;
 use rustls::pki_types::CertificateDer;
 
 use super::context::{Context, PeerRequest, Reply, Slots};

@@ -5,18 +5,18 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::etcd::values::Id;
-use felix_uring_protocol::catalog::{RouteTable, ShardRoute, StreamRoute};
+use felix_uring_catalog::etcd::values::Id;
+use felix_uring_catalog::{RouteTable, ShardRoute, StreamRoute};
+use felix_uring_machines::cache::{CacheFailure, CacheReply, CacheRequest};
+use felix_uring_machines::outcome::PeerCode;
+use felix_uring_machines::ownership::names_are_complete;
+use felix_uring_machines::replication::ReplicateAnswer;
+use felix_uring_machines::replication::frames::RequestFrame;
+use felix_uring_machines::replication::types::kind_of;
+use felix_uring_machines::shares::Tenant;
+use felix_uring_machines::stream::is_valid_commit;
 use felix_uring_protocol::ids::{CorrelationId, Offset, ShardKind};
 use felix_uring_protocol::limits::Limit;
-use felix_uring_protocol::machines::cache::{CacheFailure, CacheReply, CacheRequest};
-use felix_uring_protocol::machines::outcome::PeerCode;
-use felix_uring_protocol::machines::ownership::names_are_complete;
-use felix_uring_protocol::machines::replication::ReplicateAnswer;
-use felix_uring_protocol::machines::replication::frames::RequestFrame;
-use felix_uring_protocol::machines::replication::types::kind_of;
-use felix_uring_protocol::machines::shares::Tenant;
-use felix_uring_protocol::machines::stream::is_valid_commit;
 use felix_uring_protocol::wire::internal::{
     BodyError, CacheOk, ConditionalOk, Extension, ExtensionKind, Kind, Message, Payloads,
     RecordRole, ReplicaLog, ShardRef, Text, correlation_of, publish_ok_frame, refusal,
@@ -99,7 +99,7 @@ impl<H: Host> PeerStream<'_, H> {
                 let report = agreed.latest.report(agreed.now, self.cx.wall_us);
                 let mut report = Vec::from(report.encode(known));
                 let usage = self.cx.state.usage.ledger().report();
-                felix_uring_protocol::machines::quota::encode_report(&usage, &mut report);
+                felix_uring_machines::quota::encode_report(&usage, &mut report);
                 let report = report.into();
                 let answer = Extension::SurveyOk {
                     correlation,
@@ -170,7 +170,7 @@ impl<H: Host> PeerStream<'_, H> {
         if let Err(refusal) = self.check_certified() {
             return self.refuse(Kind::ReplicateRecords, id, refusal);
         }
-        let Some(names) = felix_uring_protocol::machines::group::names::decode(names) else {
+        let Some(names) = felix_uring_machines::group::names::decode(names) else {
             let refusal = (PeerCode::Malformed, "the names of the groups do not decode");
             return self.refuse(Kind::ReplicateRecords, id, refusal);
         };

@@ -6,13 +6,13 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use felix_uring_protocol::auth::Grant;
-use felix_uring_protocol::catalog::StreamRoute;
+use felix_uring_catalog::StreamRoute;
+use felix_uring_catalog::auth::Grant;
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::outcome::{Appended, PeerCode};
+use felix_uring_machines::shares::Tenant;
 use felix_uring_protocol::ids::{CorrelationId, ShardKind};
 use felix_uring_protocol::limits::Limit;
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::outcome::{Appended, PeerCode};
-use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::wire::internal::{
     EntryAnswer, EntryOutcome, Extension, HandleFault, Kind, RunAnswer, RunEntry, RunSender,
     SharedRun, Text,

@@ -7,8 +7,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use felix_uring_protocol::auth::Grant;
-use felix_uring_protocol::catalog::StreamRoute;
+use felix_uring_catalog::StreamRoute;
+use felix_uring_catalog::auth::Grant;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::wire::internal::{Credential, CredentialTable, HandleFault, RunSender};
 

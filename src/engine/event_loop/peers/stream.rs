@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use felix_uring_machines::convert::greeting_of;
+use felix_uring_machines::handshake::{Incoming, ListenerAction, StreamPlace};
+use felix_uring_machines::outcome::PeerCode;
 use felix_uring_protocol::ids::{CorrelationId, Offset};
-use felix_uring_protocol::machines::convert::greeting_of;
-use felix_uring_protocol::machines::handshake::{Incoming, ListenerAction, StreamPlace};
-use felix_uring_protocol::machines::outcome::PeerCode;
 use felix_uring_protocol::wire::internal::{
     CredentialTable, Extension, FatalReason, Frame, FrameReader, Hello, Inbound, Kind, Message,
     MultiPublish, Refusal, Text, correlation_of, encode, refusal,

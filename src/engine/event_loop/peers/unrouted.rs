@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::backup::BLOCK_BYTES;
+use felix_uring_machines::backup::BLOCK_BYTES;
+use felix_uring_machines::outcome::PeerCode;
+use felix_uring_machines::replication::types::kind_of;
 use felix_uring_protocol::ids::{
     CorrelationId, Namespace, ShardId, ShardKind, StreamName, TenantId,
 };
-use felix_uring_protocol::machines::outcome::PeerCode;
-use felix_uring_protocol::machines::replication::types::kind_of;
 use felix_uring_protocol::wire::internal::{
     BackupOp, BackupRequest, Extension, FetchForm, FetchRequest, Kind, ReplicaLog, ShardRef,
 };

@@ -1,7 +1,7 @@
 //! What a leader does before it has a replica discarded: it lets a closed one reopen with its records, and failing
 //! that reads its own log, so that the replica holds no last good copy (FIX-3).
 
-use felix_uring_protocol::machines::replication::leader::Stuck;
+use felix_uring_machines::replication::leader::Stuck;
 use felix_uring_protocol::wire::internal::FetchForm;
 use storage_uring::ReadError;
 

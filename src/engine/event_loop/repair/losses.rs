@@ -3,11 +3,11 @@
 
 use std::ops::Range;
 
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::machines::repair::placeholders;
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
-use felix_uring_protocol::machines::replication::types::log_word;
-use felix_uring_protocol::machines::stream::Label;
+use felix_uring_machines::repair::placeholders;
+use felix_uring_machines::replication::ReplicaLogKey;
+use felix_uring_machines::replication::types::log_word;
+use felix_uring_machines::stream::Label;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::wire::internal::FetchAnswer;
 use storage_uring::offsets::Offsets;
 use storage_uring::{LogRef, ReadError};

@@ -1,4 +1,4 @@
-//! Repairs this core's damaged logs from other replicas. [`felix_uring_protocol::machines::repair`] decides.
+//! Repairs this core's damaged logs from other replicas. [`felix_uring_machines::repair`] decides.
 //!
 //! * this file: which logs need a job, and the inputs of jobs;
 //! * [`records`]: fetches unreadable records;
@@ -18,12 +18,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::repair::Pass;
+use felix_uring_machines::replication::ReplicaLogKey;
+use felix_uring_machines::replication::leader::{ShardLeader, Stuck};
+use felix_uring_machines::replication::types::logs_of;
 use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId, ShardId};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::repair::Pass;
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
-use felix_uring_protocol::machines::replication::leader::{ShardLeader, Stuck};
-use felix_uring_protocol::machines::replication::types::logs_of;
 use felix_uring_protocol::wire::internal::{FetchForm, FetchRequest, ShardRef};
 use storage_uring::offsets::Offsets;
 use storage_uring::{Completion, LogRef, Loss};

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use felix_uring_protocol::backup::Block;
+use felix_uring_machines::backup::Block;
+use felix_uring_machines::repair::{Pass, Step, Supply, same_below};
+use felix_uring_machines::stream::Labels;
 use felix_uring_protocol::ids::Generation;
-use felix_uring_protocol::machines::repair::{Pass, Step, Supply, same_below};
-use felix_uring_protocol::machines::stream::Labels;
 use felix_uring_protocol::wire::internal::{FetchForm, ReplicaLog};
 use storage_uring::offsets::Offsets;
 use storage_uring::{LogRef, ReadError};

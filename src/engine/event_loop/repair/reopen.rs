@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::shard::Phase;
+use felix_uring_catalog::etcd::shard::Phase;
+use felix_uring_machines::repair::{EndVerdict, Role, judge_end};
+use felix_uring_machines::replication::ReplicaLogKey;
+use felix_uring_machines::replication::types::logs_of;
 use felix_uring_protocol::ids::Generation;
-use felix_uring_protocol::machines::repair::{EndVerdict, Role, judge_end};
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
-use felix_uring_protocol::machines::replication::types::logs_of;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::wire::internal::FetchForm;
 use storage_uring::{LogRef, Loss};
 

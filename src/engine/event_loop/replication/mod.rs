@@ -1,13 +1,13 @@
 //! Replication: the shards this broker leads, and its replicas of shards that others lead.
 //!
-//! The machines of [`machines::replication`](felix_uring_protocol::machines::replication) decide; this part carries it out.
+//! The machines of [`machines::replication`](felix_uring_machines::replication) decide; this part carries it out.
 
 mod follower;
 mod leader;
 mod violation;
 
+use felix_uring_machines::replication::{History, HistoryEntry, LogState, ReplicaLogKey};
 use felix_uring_protocol::ids::{Generation, NodeId};
-use felix_uring_protocol::machines::replication::{History, HistoryEntry, LogState, ReplicaLogKey};
 use felix_uring_protocol::wire::internal::ReplicaLog;
 use storage_uring::{LogKind, LogRef};
 

@@ -1,7 +1,7 @@
 //! Tells operators of a shard that has halted rather than break an invariant.
 
+use felix_uring_machines::replication::violation::Violation;
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::replication::violation::Violation;
 
 use crate::event_loop::context::Context;
 use crate::event_loop::host::{Decision, Host};

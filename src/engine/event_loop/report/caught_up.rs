@@ -6,14 +6,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::{NameMap, NameSet, ShardRoute};
-use felix_uring_protocol::ids::{CorrelationId, NodeId};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
-use felix_uring_protocol::machines::replication::standing::{
+use felix_uring_catalog::{NameMap, NameSet, ShardRoute};
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::replication::ReplicaLogKey;
+use felix_uring_machines::replication::standing::{
     ABSENCE_PATIENCE, Comparison, Holding, PeerRole, Standing,
 };
-use felix_uring_protocol::machines::replication::types::{is_main, logs_of};
+use felix_uring_machines::replication::types::{is_main, logs_of};
+use felix_uring_protocol::ids::{CorrelationId, NodeId};
 use felix_uring_protocol::wire::internal::{FetchForm, FetchRequest, ShardRef};
 
 use crate::event_loop::EventLoop;

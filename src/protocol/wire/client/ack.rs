@@ -165,7 +165,9 @@ impl PublishAck {
 }
 
 /// Appends the frame of a `publish_ok`, with the offset for a client that reads it.
-pub(crate) fn put_publish_ok(
+#[doc(hidden)]
+#[inline]
+pub fn put_publish_ok(
     out: &mut BytesMut,
     offer: &ClientOffer,
     request_id: u64,
@@ -193,7 +195,9 @@ pub(crate) fn put_publish_ok(
 
 /// Appends the frame that [`PublishAck::for_client`] and [`PublishAck::encode`] make of an accepted
 /// publish. An owner whose names are too long for the frame is left out, as it is only a hint.
-pub(crate) fn put_accepted(
+#[doc(hidden)]
+#[inline]
+pub fn put_accepted(
     out: &mut BytesMut,
     offer: &ClientOffer,
     request_id: u64,

@@ -9,7 +9,8 @@ use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The standard alphabet with padding, with vector instructions where the processor has them.
-pub(crate) fn standard() -> &'static impl Engine {
+#[doc(hidden)]
+pub fn standard() -> &'static impl Engine {
     use base64::engine::{self, general_purpose};
     #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
     static ENGINE: LazyLock<engine::Simd> =

@@ -214,7 +214,6 @@ impl MarkedRecords {
 
 /// A message of a kind beyond 24.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Extension {
     Records(MarkedRecords),
     /// A cache operation that is answered with a version, and applied only if the condition holds.

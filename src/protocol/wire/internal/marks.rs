@@ -58,7 +58,8 @@ fn number(bytes: &[u8]) -> u64 {
 impl<'a> Mark<'a> {
     /// Takes one mark off the front.
     #[inline(always)]
-    pub(crate) fn take(bytes: &mut &'a [u8]) -> Result<Self, BodyError> {
+    #[doc(hidden)]
+    pub fn take(bytes: &mut &'a [u8]) -> Result<Self, BodyError> {
         // Nearly all records are plain and have a publisher.
         if let [HAS_PUBLISHER, len, rest @ ..] = *bytes
             && let Some((publisher, rest)) = rest.split_at_checked(usize::from(*len))
@@ -96,7 +97,8 @@ impl<'a> Mark<'a> {
     }
 
     /// A publisher that is too long is left out: a shortened name might be somebody else's.
-    pub(crate) fn put(&self, out: &mut impl BufMut) {
+    #[doc(hidden)]
+    pub fn put(&self, out: &mut impl BufMut) {
         let publisher = self.publisher.filter(|it| it.len() <= u8::MAX.into());
         let flag = publisher.map_or(0, |_| HAS_PUBLISHER);
         match self.role {
@@ -150,7 +152,8 @@ impl Marks {
     }
 
     /// The bytes that `count` marks take at the front of `bytes`.
-    pub(crate) fn measure(bytes: &[u8], count: usize) -> Result<usize, BodyError> {
+    #[doc(hidden)]
+    pub fn measure(bytes: &[u8], count: usize) -> Result<usize, BodyError> {
         let mut rest = bytes;
         for _ in 0..count {
             Mark::take(&mut rest)?;
@@ -170,7 +173,8 @@ impl Marks {
     }
 
     #[inline]
-    pub(crate) fn wire_bytes(&self) -> usize {
+    #[doc(hidden)]
+    pub fn wire_bytes(&self) -> usize {
         self.section.len() + self.times.as_ref().map_or(0, Bytes::len)
     }
 
@@ -204,7 +208,8 @@ pub struct MarksView<'a> {
 impl<'a> MarksView<'a> {
     /// The encoded mark and the time, if the batch is one record with a time.
     #[inline]
-    pub(crate) fn single(self) -> Option<(&'a [u8], u64)> {
+    #[doc(hidden)]
+    pub fn single(self) -> Option<(&'a [u8], u64)> {
         Some((
             self.section,
             u64::from_be_bytes(self.times.try_into().ok()?),
@@ -213,7 +218,8 @@ impl<'a> MarksView<'a> {
 
     /// Each record's mark as it is encoded, and its time.
     #[inline]
-    pub(crate) fn encoded(self) -> impl Iterator<Item = (&'a [u8], Option<u64>)> {
+    #[doc(hidden)]
+    pub fn encoded(self) -> impl Iterator<Item = (&'a [u8], Option<u64>)> {
         let mut rest = self.section;
         let mut times = self.times();
         std::iter::from_fn(move || {

@@ -51,7 +51,8 @@ pub use encode::{
 pub use error::{BodyError, DecodeError, EncodeError, FatalReason, Handling};
 #[doc(hidden)]
 pub use extension::ConditionalOk;
-pub(crate) use extension::MarkedRecords;
+#[doc(hidden)]
+pub use extension::MarkedRecords;
 pub use extension::ReplicaStatus;
 #[doc(hidden)]
 pub use fetch::{FetchAnswer, FetchForm, FetchRequest};

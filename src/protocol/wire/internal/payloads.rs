@@ -197,7 +197,8 @@ impl Payloads {
     }
 
     /// A copy of the payloads and marks at these indexes, which must exist.
-    pub(crate) fn slice(&self, indexes: Range<usize>) -> Self {
+    #[doc(hidden)]
+    pub fn slice(&self, indexes: Range<usize>) -> Self {
         let payloads = self.iter().take(indexes.end).skip(indexes.start);
         let part = Self::from_slices(payloads).expect("INV: a part of a batch fits a frame");
         part.with_marks(self.marks().map(|it| it.slice(indexes)))

@@ -5,8 +5,8 @@ mod messages;
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_uring_protocol::catalog::etcd::key::Key;
-use felix_uring_protocol::catalog::etcd::store::{
+use felix_uring_catalog::etcd::key::Key;
+use felix_uring_catalog::etcd::store::{
     Body, Change, Entry, Health, PAGE_KEYS, Request, Response, Revision, Step, WatchEvent,
 };
 use prost::Message;

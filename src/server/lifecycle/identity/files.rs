@@ -7,9 +7,9 @@
 use std::io;
 use std::path::Path;
 
-use felix_uring_protocol::catalog::Catalog;
-use felix_uring_protocol::catalog::guard::{Identity, fingerprint};
-use felix_uring_protocol::catalog::layout::Layout;
+use felix_uring_catalog::Catalog;
+use felix_uring_catalog::guard::{Identity, fingerprint};
+use felix_uring_catalog::layout::Layout;
 use storage_uring::atomic_file::replace;
 
 use crate::lifecycle::ServeError;

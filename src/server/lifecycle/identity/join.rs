@@ -12,8 +12,8 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use felix_uring_protocol::catalog::NodeInfo;
-use felix_uring_protocol::catalog::guard::DirectoryAnswer;
+use felix_uring_catalog::NodeInfo;
+use felix_uring_catalog::guard::DirectoryAnswer;
 use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId, ShardId, ShardKind};
 use felix_uring_protocol::wire::internal::{
     AckMode, CacheOp, CacheOpKind, ErrorCode, Extension, ForwardPublish, FrameReader, Hello,

@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::catalog::etcd::values::Id;
-use felix_uring_protocol::catalog::guard::{Guard, Identity};
-use felix_uring_protocol::catalog::{Catalog, CatalogErrors, CatalogFile, CatalogWatch};
+use felix_uring_catalog::etcd::values::Id;
+use felix_uring_catalog::guard::{Guard, Identity};
+use felix_uring_catalog::{Catalog, CatalogErrors, CatalogFile, CatalogWatch};
+use felix_uring_machines::MonoTime;
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use felix_uring_protocol::machines::MonoTime;
 use felix_uring_protocol::wire::internal::Extension;
 use storage_uring::RecoveredSet;
 

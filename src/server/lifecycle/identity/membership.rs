@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::remembered::Remembered;
-use felix_uring_protocol::catalog::etcd::values::Id;
+use felix_uring_catalog::etcd::remembered::Remembered;
+use felix_uring_catalog::etcd::values::Id;
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardId;
 use storage_uring::atomic_file::replace;
 use storage_uring::datadir::{Layout, Meta};

@@ -1,5 +1,5 @@
 //! Ties a data directory to its node, its cluster and its last catalog: the I/O around
-//! [`Guard`](felix_uring_protocol::catalog::guard::Guard), at a start, at a reload and for the commands that only check.
+//! [`Guard`](felix_uring_catalog::guard::Guard), at a start, at a reload and for the commands that only check.
 
 pub mod files;
 mod join;
@@ -11,14 +11,12 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use felix_uring_catalog::guard::{Grace, Guard, Identity, Limits, Lowered, Stored, fingerprint};
+use felix_uring_catalog::{Catalog, CatalogErrors, check_accepted};
 use felix_uring_engine::event_loop::shard_of;
-use felix_uring_protocol::backup::is_unused_log;
-use felix_uring_protocol::catalog::guard::{
-    Grace, Guard, Identity, Limits, Lowered, Stored, fingerprint,
-};
-use felix_uring_protocol::catalog::{Catalog, CatalogErrors, check_accepted};
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::backup::is_unused_log;
 use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::machines::MonoTime;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use storage_uring::offline::Reader;

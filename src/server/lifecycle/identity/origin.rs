@@ -12,10 +12,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
-use felix_uring_protocol::catalog::Catalog;
-use felix_uring_protocol::catalog::etcd::remembered::Remembered;
-use felix_uring_protocol::catalog::etcd::values::{Cluster, Id, Node, encode};
-use felix_uring_protocol::catalog::etcd::view::View;
+use felix_uring_catalog::Catalog;
+use felix_uring_catalog::etcd::remembered::Remembered;
+use felix_uring_catalog::etcd::values::{Cluster, Id, Node, encode};
+use felix_uring_catalog::etcd::view::View;
 use serde::{Deserialize, Serialize};
 use storage_uring::atomic_file::replace;
 

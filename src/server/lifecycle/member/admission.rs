@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::etcd::member::Member;
-use felix_uring_protocol::catalog::etcd::remembered::{Listeners, Remembered};
-use felix_uring_protocol::catalog::etcd::values::Node;
-use felix_uring_protocol::catalog::guard::{Guard, Stored};
-use felix_uring_protocol::catalog::{Catalog, CatalogErrors, HostPort, check_accepted};
-use felix_uring_protocol::machines::MonoTime;
+use felix_uring_catalog::etcd::member::Member;
+use felix_uring_catalog::etcd::remembered::{Listeners, Remembered};
+use felix_uring_catalog::etcd::values::Node;
+use felix_uring_catalog::guard::{Guard, Stored};
+use felix_uring_catalog::{Catalog, CatalogErrors, HostPort, check_accepted};
+use felix_uring_machines::MonoTime;
 use storage_uring::RecoveredSet;
 
 use super::Checkpoint;

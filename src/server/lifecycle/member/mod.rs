@@ -9,11 +9,11 @@ mod thread;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use felix_uring_catalog::Catalog;
+use felix_uring_catalog::etcd::remembered::{Listeners, Remembered};
+use felix_uring_catalog::etcd::view::View;
+use felix_uring_catalog::guard::Identity;
 use felix_uring_engine::event_loop::Control;
-use felix_uring_protocol::catalog::Catalog;
-use felix_uring_protocol::catalog::etcd::remembered::{Listeners, Remembered};
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::catalog::guard::Identity;
 use felix_uring_protocol::ids::NodeId;
 use shard_executor::InboxSender;
 use storage_uring::RecoveredSet;

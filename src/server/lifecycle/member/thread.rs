@@ -4,16 +4,14 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_uring_catalog::Catalog;
+use felix_uring_catalog::etcd::member::{Member, MemberConfig, Output, Task};
+use felix_uring_catalog::etcd::remembered::Remembered;
+use felix_uring_catalog::etcd::store::{Request, Response, Revision, StoreError, WatchEvent};
+use felix_uring_catalog::etcd::values::{Id, Node};
+use felix_uring_catalog::etcd::view::View;
 use felix_uring_engine::event_loop::Control;
-use felix_uring_protocol::catalog::Catalog;
-use felix_uring_protocol::catalog::etcd::member::{Member, MemberConfig, Output, Task};
-use felix_uring_protocol::catalog::etcd::remembered::Remembered;
-use felix_uring_protocol::catalog::etcd::store::{
-    Request, Response, Revision, StoreError, WatchEvent,
-};
-use felix_uring_protocol::catalog::etcd::values::{Id, Node};
-use felix_uring_protocol::catalog::etcd::view::View;
-use felix_uring_protocol::machines::MonoTime;
+use felix_uring_machines::MonoTime;
 use shard_executor::InboxSender;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};

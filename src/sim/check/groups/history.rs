@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use felix_uring_protocol::machines::cache::record::ValueRecord;
-use felix_uring_protocol::machines::group::entry::{of_dead_key, of_position_value};
+use felix_uring_machines::cache::record::ValueRecord;
+use felix_uring_machines::group::entry::{of_dead_key, of_position_value};
 
 use super::{ends_of, log_of};
 use crate::check::Judge;

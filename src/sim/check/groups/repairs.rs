@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use felix_uring_protocol::machines::group::SeekTo;
+use felix_uring_machines::group::SeekTo;
 
 use super::{GroupWatch, GroupsWatch};
 use crate::consumers::GroupAt;

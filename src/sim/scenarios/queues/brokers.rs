@@ -1,6 +1,6 @@
 //! What happens to the queue's brokers: moves, restarts, wiped disks, joins, and the faults of the random runs.
 
-use felix_uring_protocol::machines::group::{GroupOp, GroupReply, Poll};
+use felix_uring_machines::group::{GroupOp, GroupReply, Poll};
 
 use super::{Run, STREAM};
 use crate::catalog::node_index;

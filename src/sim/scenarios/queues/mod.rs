@@ -14,7 +14,7 @@ mod workers;
 
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::queue::{QueueSettings, queue_of};
+use felix_uring_catalog::queue::{QueueSettings, queue_of};
 use felix_uring_protocol::ids::ShardKind;
 
 use super::script::{STREAM, Setup};

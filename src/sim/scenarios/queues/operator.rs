@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::queue::QueueSettings;
-use felix_uring_protocol::machines::group::{GroupOp, GroupReply, SeekTo};
+use felix_uring_catalog::queue::QueueSettings;
+use felix_uring_machines::group::{GroupOp, GroupReply, SeekTo};
 use felix_uring_protocol::wire::client::{Answer, ToClient};
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use felix_uring_protocol::machines::group::{Delivered, GroupOp, GroupReply};
+use felix_uring_machines::group::{Delivered, GroupOp, GroupReply};
 
 use super::{Run, STREAM, group_at};
 use crate::consumers::{GROUPS, poll};

@@ -2,13 +2,13 @@
 
 use std::net::SocketAddr;
 
-use felix_uring_protocol::catalog::{NameMap, NameSet};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::client_session::{
+use felix_uring_catalog::{NameMap, NameSet};
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::client_session::{
     EventStreamEnd, ReclaimPause, Shortage, event_stream_end,
 };
-use felix_uring_protocol::machines::shares::Tenant;
-use felix_uring_protocol::machines::subscription::{EndReason, Ended};
+use felix_uring_machines::shares::Tenant;
+use felix_uring_machines::subscription::{EndReason, Ended};
 
 use super::super::stream::send;
 use super::{Subscriber, Subscriptions};

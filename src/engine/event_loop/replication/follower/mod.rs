@@ -13,21 +13,21 @@ mod shared;
 
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::queue::has_queues;
-use felix_uring_protocol::catalog::{NameMap, RouteTable};
-use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::agreement::Policy;
-use felix_uring_protocol::machines::outcome::PeerCode;
-use felix_uring_protocol::machines::replication::follower::{
+use felix_uring_catalog::queue::has_queues;
+use felix_uring_catalog::{NameMap, RouteTable};
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::agreement::Policy;
+use felix_uring_machines::outcome::PeerCode;
+use felix_uring_machines::replication::follower::{
     DiskError, DiskWork, FollowerAction, FollowerLog, FollowerRequest, StoredReadError,
     answer_of_outsider,
 };
-use felix_uring_protocol::machines::replication::types::{ReplicaLog, is_main};
-use felix_uring_protocol::machines::replication::{
+use felix_uring_machines::replication::types::{ReplicaLog, is_main};
+use felix_uring_machines::replication::{
     ReplicaLogKey, ReplicaView, ReplicateAnswer, ReplicateBody,
 };
-use felix_uring_protocol::machines::stream::{Label, Labels};
+use felix_uring_machines::stream::{Label, Labels};
+use felix_uring_protocol::ids::{Generation, ShardId};
 use felix_uring_protocol::wire::internal::{Marks, MarksView, PayloadsIter};
 use storage_uring::offsets::Offsets;
 use storage_uring::{AppendError, CommitError, Completion, ControlEvent, LogRef, ReadError};

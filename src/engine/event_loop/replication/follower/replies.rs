@@ -1,7 +1,7 @@
 //! Where the answers of the replicas go. The batches of a shared frame get one reply, once all are answered.
 
-use felix_uring_protocol::machines::outcome::PeerCode;
-use felix_uring_protocol::machines::replication::ReplicateAnswer;
+use felix_uring_machines::outcome::PeerCode;
+use felix_uring_machines::replication::ReplicateAnswer;
 use felix_uring_protocol::wire::internal::BatchAnswer;
 
 use crate::event_loop::context::{Context, Response, Slots, Ticket};

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use felix_uring_machines::replication::ReplicaLogKey;
+use felix_uring_machines::replication::follower::FollowerNote;
+use felix_uring_machines::replication::types::logs_of;
 use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::machines::replication::ReplicaLogKey;
-use felix_uring_protocol::machines::replication::follower::FollowerNote;
-use felix_uring_protocol::machines::replication::types::logs_of;
 
 use super::super::violation;
 use super::{Follower, Replica};

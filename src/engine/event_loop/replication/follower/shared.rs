@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::replication::follower::{FollowerRequest, NextBatch};
-use felix_uring_protocol::machines::replication::{ReplicaLogKey, ReplicateBody};
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::replication::follower::{FollowerRequest, NextBatch};
+use felix_uring_machines::replication::{ReplicaLogKey, ReplicateBody};
 use felix_uring_protocol::wire::internal::BatchInFrame;
 
 use super::replies::ReplyTo;

@@ -8,13 +8,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::etcd::values::SHORT_LEASES;
-use felix_uring_protocol::catalog::{NameMap, RouteTable};
+use felix_uring_catalog::etcd::values::SHORT_LEASES;
+use felix_uring_catalog::{NameMap, RouteTable};
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::cache::Operation;
+use felix_uring_machines::replication::leader::{OpeningPhase, takeover_wait};
+use felix_uring_machines::shares::{Pool, Tenant};
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::cache::Operation;
-use felix_uring_protocol::machines::replication::leader::{OpeningPhase, takeover_wait};
-use felix_uring_protocol::machines::shares::{Pool, Tenant};
 use felix_uring_protocol::wire::internal::BackupOp;
 
 use super::shard_state::state_of;

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::{Consistency, RouteTable};
-use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
-use felix_uring_protocol::machines::replication::leader::{
+use felix_uring_catalog::{Consistency, RouteTable};
+use felix_uring_machines::replication::leader::{
     HaltReason, LogStart, OpeningPhase, ShardLeader, ShardSpec, ShownMark, takeover_wait,
 };
-use felix_uring_protocol::machines::replication::types::{log_word, logs_of};
+use felix_uring_machines::replication::types::{log_word, logs_of};
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use felix_uring_protocol::wire::internal::ShardRef;
 use storage_uring::{LogRef, Loss};
 

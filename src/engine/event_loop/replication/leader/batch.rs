@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
-use felix_uring_protocol::catalog::NameMap;
-use felix_uring_protocol::machines::cache::record::copied_version;
-use felix_uring_protocol::machines::replication::types::is_main;
-use felix_uring_protocol::machines::stream::{marks_bytes, marks_in};
+use felix_uring_catalog::NameMap;
+use felix_uring_machines::cache::record::copied_version;
+use felix_uring_machines::replication::types::is_main;
+use felix_uring_machines::stream::{marks_bytes, marks_in};
 use felix_uring_protocol::wire::internal::{EncodeError, Payloads, RecordRole, ReplicaLog};
 use storage_uring::{LogRef, ReadBatch};
 
@@ -109,7 +109,7 @@ impl RecentBatches {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use felix_uring_protocol::machines::stream::{PLAIN_LABEL_BYTES, marks_of, plain_label};
+    use felix_uring_machines::stream::{PLAIN_LABEL_BYTES, marks_of, plain_label};
     use storage_uring::Stamp;
 
     use super::*;

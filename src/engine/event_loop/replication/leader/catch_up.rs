@@ -9,12 +9,12 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::replication::leader::{CursorPhase, FollowerIdx};
+use felix_uring_machines::replication::types::is_main;
+use felix_uring_machines::scheduler::CATCH_UP;
+use felix_uring_machines::window::{Start, Window};
 use felix_uring_protocol::ids::NodeId;
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::replication::leader::{CursorPhase, FollowerIdx};
-use felix_uring_protocol::machines::replication::types::is_main;
-use felix_uring_protocol::machines::scheduler::CATCH_UP;
-use felix_uring_protocol::machines::window::{Start, Window};
 use storage_uring::ReadBatch;
 
 use super::Leader;

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_protocol::catalog::etcd::notice::Proposed;
+use felix_uring_catalog::etcd::notice::Proposed;
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::replication::types::log_word;
 use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::replication::types::log_word;
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
 use super::Leader;

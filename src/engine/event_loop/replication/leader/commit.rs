@@ -12,12 +12,12 @@
 use std::ops::{Deref, DerefMut, Range};
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::etcd::shard::min_in_sync;
-use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::replication::leader::{
+use felix_uring_catalog::etcd::shard::min_in_sync;
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::replication::leader::{
     HeldBackBy, OpeningPhase, QuorumWaits, Readable, ShownMark,
 };
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use felix_uring_protocol::wire::internal::ReplicaLog;
 use storage_uring::{AppendError, CommitError, Completion, LogRef};
 

@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use felix_uring_protocol::machines::keep::Keeper;
-use felix_uring_protocol::machines::stream::Label;
+use felix_uring_machines::keep::Keeper;
+use felix_uring_machines::stream::Label;
 
 use super::{Leader, LedShard};
 use crate::event_loop::context::{Context, ReadResult, Reader};

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::replication::leader::{ShardLeader, Stuck};
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::replication::leader::{ShardLeader, Stuck};
 
 use super::Leader;
 use crate::event_loop::context::Context;

@@ -8,15 +8,15 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use felix_uring_machines::convert::PeerReply;
+use felix_uring_machines::correlation::Family;
+use felix_uring_machines::outcome::SendResult;
+use felix_uring_machines::replication::ReplicateBody;
+use felix_uring_machines::replication::frames::RequestFrame;
+use felix_uring_machines::replication::leader::{Answered, OpeningPhase};
+use felix_uring_machines::replication::types::is_main;
+use felix_uring_machines::shares::Tenant;
 use felix_uring_protocol::ids::{CorrelationId, NodeId, ShardId};
-use felix_uring_protocol::machines::convert::PeerReply;
-use felix_uring_protocol::machines::correlation::Family;
-use felix_uring_protocol::machines::outcome::SendResult;
-use felix_uring_protocol::machines::replication::ReplicateBody;
-use felix_uring_protocol::machines::replication::frames::RequestFrame;
-use felix_uring_protocol::machines::replication::leader::{Answered, OpeningPhase};
-use felix_uring_protocol::machines::replication::types::is_main;
-use felix_uring_protocol::machines::shares::Tenant;
 use felix_uring_protocol::wire::internal::{
     BatchAnswer, Extension, ExtensionKind, MAX_SHARED_BATCHES, MultiRecordsWriter,
 };

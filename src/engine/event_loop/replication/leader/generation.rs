@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
+use felix_uring_machines::replication::types::log_word;
 use felix_uring_protocol::ids::Generation;
-use felix_uring_protocol::machines::replication::types::log_word;
 use felix_uring_protocol::wire::internal::ReplicaLog;
 use storage_uring::{AppendError, ControlEvent, LogRef};
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_uring_machines::replication::leader::{CursorPhase, FollowerIdx};
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use felix_uring_protocol::machines::replication::leader::{CursorPhase, FollowerIdx};
 
 use super::{Leader, LedShard, state_of};
 use crate::event_loop::context::Context;

@@ -1,7 +1,7 @@
 //! A shard's leadership in the words of `shard_inspect`.
 
+use felix_uring_machines::replication::leader::{CursorPhase, FollowerIdx, OpeningPhase};
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::machines::replication::leader::{CursorPhase, FollowerIdx, OpeningPhase};
 use felix_uring_protocol::wire::client::messages::{
     InspectedAssignment, InspectedReplica, ShardInspection,
 };

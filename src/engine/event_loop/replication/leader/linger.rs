@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use felix_uring_protocol::machines::replication::leader::{FollowerIdx, ShardLeader};
+use felix_uring_machines::replication::leader::{FollowerIdx, ShardLeader};
 use felix_uring_protocol::wire::internal::ReplicaLog;
 use storage_uring::LogRef;
 

@@ -6,7 +6,7 @@
 
 use std::hash::Hash;
 
-use felix_uring_protocol::catalog::NameSet;
+use felix_uring_catalog::NameSet;
 
 /// The lost logs of one core.
 #[derive(Debug)]

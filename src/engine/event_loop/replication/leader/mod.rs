@@ -36,16 +36,16 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::etcd::disks::CoreDisk;
-use felix_uring_protocol::catalog::{NameMap, NameSet, ShardRoute};
-use felix_uring_protocol::ids::{Generation, NodeId, ShardId, ShardKind};
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::ownership::{Owner, Serving, ShardView};
-use felix_uring_protocol::machines::replication::leader::{
+use felix_uring_catalog::etcd::disks::CoreDisk;
+use felix_uring_catalog::{NameMap, NameSet, ShardRoute};
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::ownership::{Owner, Serving, ShardView};
+use felix_uring_machines::replication::leader::{
     Dispute, FollowerIdx, OpeningPhase, QuorumWaits, ShardEvent, ShardLeader, ShownMark, Speeds,
 };
-use felix_uring_protocol::machines::replication::types::is_main;
-use felix_uring_protocol::machines::shares::Tenant;
+use felix_uring_machines::replication::types::is_main;
+use felix_uring_machines::shares::Tenant;
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId, ShardKind};
 use felix_uring_protocol::wire::internal::{ReplicaLog, ShardRef};
 use storage_uring::LogRef;
 

@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
+use felix_uring_machines::scheduler::IN_FLIGHT_BYTES;
+use felix_uring_machines::shares::{Cap, Pool, Queues, Tenant};
 use felix_uring_protocol::limits::{SHIP_BATCH_BYTES, SHIP_LANE_DISK_READS};
-use felix_uring_protocol::machines::scheduler::IN_FLIGHT_BYTES;
-use felix_uring_protocol::machines::shares::{Cap, Pool, Queues, Tenant};
 use storage_uring::fair_queue::FairQueue;
 
 /// Smaller batches would cost more than they carry.

@@ -4,13 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use felix_uring_protocol::catalog::guard::Progress;
+use felix_uring_catalog::guard::Progress;
+use felix_uring_machines::outcome::PeerCode;
+use felix_uring_machines::replication::leader::{Answered, FollowerIdx, HaltReason, ShardEvent};
+use felix_uring_machines::replication::types::log_word;
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use felix_uring_protocol::machines::outcome::PeerCode;
-use felix_uring_protocol::machines::replication::leader::{
-    Answered, FollowerIdx, HaltReason, ShardEvent,
-};
-use felix_uring_protocol::machines::replication::types::log_word;
 
 use super::health::HealthTally;
 use super::{Leader, LedShard};

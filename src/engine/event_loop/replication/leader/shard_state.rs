@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use felix_uring_protocol::catalog::etcd::disks::{CoreDisk, MAX_DAMAGED};
-use felix_uring_protocol::catalog::etcd::key::Name;
-use felix_uring_protocol::catalog::etcd::notice::{Notice, Proposal, ProposalId, Proposed};
-use felix_uring_protocol::catalog::etcd::shard::ShardState;
-use felix_uring_protocol::catalog::{Consistency, NameSet, RouteTable};
-use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
-use felix_uring_protocol::machines::replication::leader::{
+use felix_uring_catalog::etcd::disks::{CoreDisk, MAX_DAMAGED};
+use felix_uring_catalog::etcd::notice::{Notice, Proposal, ProposalId, Proposed};
+use felix_uring_catalog::etcd::shard::ShardState;
+use felix_uring_catalog::{Consistency, NameSet, RouteTable};
+use felix_uring_machines::replication::leader::{
     FollowerFacts, FollowerIdx, InSyncSpec, ShardLeader, Speeds,
 };
+use felix_uring_protocol::ids::Name;
+use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 
 use super::{Leader, LedShard};
 use crate::event_loop::context::{Context, shard_of};

@@ -5,16 +5,16 @@
 //! has one timer however many shards wait in it.
 
 use bytes::BytesMut;
-use felix_uring_protocol::catalog::NameMap;
+use felix_uring_catalog::NameMap;
+use felix_uring_machines::MonoTime;
+use felix_uring_machines::admission::MIN_WINDOW_DIVISOR;
+use felix_uring_machines::replication::ReplicateBody;
+use felix_uring_machines::replication::leader::{Ask, AskId, Fetched, FollowerIdx};
+use felix_uring_machines::shares::{Cap, Tenant};
+use felix_uring_machines::stream::marks_of;
+use felix_uring_machines::window::{Start, Window};
 use felix_uring_protocol::ids::{NodeId, Offset};
 use felix_uring_protocol::limits::SHIP_LANE_DISK_READS;
-use felix_uring_protocol::machines::MonoTime;
-use felix_uring_protocol::machines::admission::MIN_WINDOW_DIVISOR;
-use felix_uring_protocol::machines::replication::ReplicateBody;
-use felix_uring_protocol::machines::replication::leader::{Ask, AskId, Fetched, FollowerIdx};
-use felix_uring_protocol::machines::shares::{Cap, Tenant};
-use felix_uring_protocol::machines::stream::marks_of;
-use felix_uring_protocol::machines::window::{Start, Window};
 use felix_uring_protocol::wire::internal::{Payloads, ReplicaLog};
 use storage_uring::{LogRef, ReadBatch, ReadError};
 

@@ -3,8 +3,8 @@
 //! They are encoded once for all followers that get them in the same turn. A follower that lags, or is owed anything else,
 //! takes the way of [`ship`](super::ship).
 
-use felix_uring_protocol::machines::replication::leader::FollowerIdx;
-use felix_uring_protocol::machines::stream::encode_record;
+use felix_uring_machines::replication::leader::FollowerIdx;
+use felix_uring_machines::stream::encode_record;
 use felix_uring_protocol::wire::internal::{BatchEncoder, BatchHead, EncodedBatch};
 use storage_uring::LogRef;
 

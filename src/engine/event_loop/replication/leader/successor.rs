@@ -2,8 +2,8 @@
 //!
 //! Bound: one request for each shard that is being handed over.
 
+use felix_uring_machines::replication::leader::FollowerIdx;
 use felix_uring_protocol::ids::{CorrelationId, NodeId, ShardKind};
-use felix_uring_protocol::machines::replication::leader::FollowerIdx;
 use felix_uring_protocol::wire::internal::{FetchForm, FetchRequest, ReplicaLog};
 use storage_uring::LogRef;
 
