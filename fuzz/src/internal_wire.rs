@@ -3,9 +3,8 @@
 
 use bytes::Bytes;
 use felix_uring_protocol::wire::internal::{
-    DecodeError, Extension, ExtensionKind, Frame, FrameReader, HEADER_BYTES, Handling, Header,
-    Inbound, Kind, Message, ReadEvent, decode_body, decode_frame, encode, hex, json,
-    on_answer_event, on_request_event,
+    DecodeError, FrameReader, HEADER_BYTES, Handling, Header, Inbound, Kind, Message, ReadEvent,
+    decode_body, decode_frame, encode, hex, json, on_answer_event, on_request_event,
 };
 
 /// The input must decode as one frame or fail with a typed error. A decoded frame must encode to the same bytes.
@@ -32,31 +31,17 @@ pub fn decode_as_every_kind(data: &[u8]) {
             assert_same_bytes(&message, &[&header.to_bytes()[..], data].concat());
         }
     }
-    for kind in ExtensionKind::ALL {
-        decode_extension(*kind, data);
-    }
 }
 
-/// What decodes must encode back to the same bytes, directly and through JSON.
-fn decode_extension(kind: ExtensionKind, body: &[u8]) {
-    let Ok(message) = Extension::decode(kind, Bytes::copy_from_slice(body)) else {
-        return;
-    };
-    let header = Header {
-        kind: kind.code(),
-        length_bytes: body.len() as u32,
-    };
-    let frame = [&header.to_bytes()[..], body].concat();
-    let parts = message.parts().expect("what decodes encodes");
-    assert_eq!(parts.concat(), frame, "one encoding per message");
-    let line = hex::to_hex(&frame);
-    let decoded = json::decode_line(&line).to_string();
-    assert_eq!(json::encode_line(&decoded), Ok(line));
-}
-
+/// What decodes must encode back to the same bytes: whole, in parts, and through JSON.
 fn assert_same_bytes(message: &Message, frame: &[u8]) {
     let encoded = encode(message).expect("what decodes encodes");
     assert_eq!(encoded, frame, "one encoding per message");
+    let parts = message.parts().expect("what decodes encodes");
+    assert_eq!(parts.concat(), frame);
+    let line = hex::to_hex(frame);
+    let decoded = json::decode_line(&line).to_string();
+    assert_eq!(json::encode_line(&decoded), Ok(line));
     if let Message::ForwardPublish(m) = message {
         let total: usize = m.payloads.iter().map(<[u8]>::len).sum();
         assert_eq!(m.payloads.iter().count(), m.payloads.len());
@@ -120,24 +105,17 @@ pub fn read_stream(data: &[u8]) {
             }
             // Filler without a header.
             3 => chunk.resize(usize::from(input.next().unwrap_or(0)) * 64, operation),
-            _ => events.extend(reader.next_frame()),
+            _ => events.extend(reader.next()),
         }
         stream.extend_from_slice(&chunk);
         reader.push(Bytes::from(chunk));
         assert!(reader.buffered_bytes() <= stream.len());
     }
-    events.extend(std::iter::from_fn(|| reader.next_frame()));
+    events.extend(reader.by_ref());
     let (expected, at_boundary) = plain_frames(&stream, limit_bytes);
     assert_eq!(events, expected);
     assert_eq!(reader.finish().is_ok(), at_boundary);
-    for frame in events {
-        let event = match frame {
-            Frame::Base(event) => event,
-            Frame::Extension { kind, body } => {
-                decode_extension(kind, &body);
-                continue;
-            }
-        };
+    for event in events {
         let _ = on_answer_event(event.clone());
         if let Inbound::Refuse { answer, .. } = on_request_event(event) {
             encode(&answer).expect("a refusal always encodes");
@@ -145,7 +123,7 @@ pub fn read_stream(data: &[u8]) {
     }
 }
 
-/// Message kinds: those of the specification, this broker's extensions, and unknown numbers next to both ranges.
+/// Message kinds: those of the specification, this broker's own, and unknown numbers next to both ranges.
 fn kind_of(byte: u8) -> u16 {
     match u16::from(byte) {
         low @ ..224 => low % 48,
@@ -154,13 +132,13 @@ fn kind_of(byte: u8) -> u16 {
 }
 
 /// The frames of a whole stream, and whether it ends between frames or after a fatal event.
-pub fn plain_frames(mut stream: &[u8], limit_bytes: u32) -> (Vec<Frame>, bool) {
+pub fn plain_frames(mut stream: &[u8], limit_bytes: u32) -> (Vec<ReadEvent>, bool) {
     let mut events = Vec::new();
     while let Some((header, rest)) = stream.split_first_chunk::<HEADER_BYTES>() {
         let header = match Header::parse(header, limit_bytes) {
             Ok(header) => header,
             Err(reason) => {
-                events.push(Frame::Base(ReadEvent::Fatal(reason)));
+                events.push(ReadEvent::Fatal(reason));
                 return (events, true);
             }
         };
@@ -170,13 +148,10 @@ pub fn plain_frames(mut stream: &[u8], limit_bytes: u32) -> (Vec<Frame>, bool) {
         let (kind, body) = (header.kind, Bytes::copy_from_slice(body));
         let correlation =
             felix_uring_protocol::wire::internal::correlation_of(&body).unwrap_or_default();
-        events.push(
-            match (Kind::from_code(kind), ExtensionKind::from_code(kind)) {
-                (Some(kind), _) => Frame::Base(ReadEvent::Frame { kind, body }),
-                (_, Some(kind)) => Frame::Extension { kind, body },
-                _ => Frame::Base(ReadEvent::Unknown { kind, correlation }),
-            },
-        );
+        events.push(match Kind::from_code(kind) {
+            Some(kind) => ReadEvent::Frame { kind, body },
+            None => ReadEvent::Unknown { kind, correlation },
+        });
         stream = rest;
     }
     (events, stream.is_empty())

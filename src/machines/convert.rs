@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use felix_uring_protocol::ids::{CorrelationId, NodeId, Offset};
 use felix_uring_protocol::wire::internal::{
-    self, AnswerFault, BodyError, CacheOpKind, DecodeError, EncodeError, EntryOutcome, Extension,
-    ExtensionKind, Frame, Inbound, Kind, Message, Text,
+    self, AnswerFault, BatchAnswer, CacheOpKind, DecodeError, EntryOutcome, FetchAnswer, Inbound,
+    Kind, Message, Text,
 };
 
 use super::cache::Versioned;
@@ -16,15 +16,13 @@ use super::correlation::Family;
 use super::forward::ForwardOp;
 use super::handshake::Incoming;
 use super::outcome::{Appended, NotLeader, PeerError, SendResult, Target};
-use super::ownership::ForwardAdmission;
 use super::peer::Answer;
 
 /// The payload of a peer's successful answer, for any kind of request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerReply {
     Appended(Appended),
-    /// The value of a cache operation (`None` for a miss or a put), or a peer's encoded answer to a survey, a fetch
-    /// or several batches.
+    /// The value of a cache operation (`None` for a miss or a put), or a peer's encoded answer to a survey.
     Cached(Option<Bytes>),
     /// One past the follower's last durable record.
     Durable(Offset),
@@ -32,10 +30,13 @@ pub enum PeerReply {
     Status(Box<internal::ReplicaStatus>),
     /// The answer to a conditional cache operation.
     Versioned(Versioned),
+    Fetched(Box<FetchAnswer>),
+    /// The answer to a frame of several batches.
+    Batches(Vec<BatchAnswer>),
 }
 
-/// Converts a peer's message to an answer; `None` if it is a request, which a dialled peer must not send.
-pub fn answer_of(message: Message) -> Option<(CorrelationId, Answer<PeerReply>)> {
+/// Converts a peer's message to the answer that ends a request. Fails for a message that a link cannot have asked for.
+pub fn answer_of(message: Message) -> Result<(CorrelationId, Answer<PeerReply>), AnswerFault> {
     let correlation = message.correlation();
     let answer = match message {
         Message::HelloOk(hello) => Answer::HelloOk {
@@ -61,68 +62,20 @@ pub fn answer_of(message: Message) -> Option<(CorrelationId, Answer<PeerReply>)>
         Message::ReplicateError(it) => {
             Answer::ReplicateError(error_of(it.code, &it.detail, it.expected_offset))
         }
-        Message::ForwardPublish(_)
-        | Message::Hello(_)
-        | Message::Records(_)
-        | Message::Bootstrap(_)
-        | Message::Rebuild(_)
-        | Message::CacheOp(_) => return None,
-    };
-    Some((correlation, answer))
-}
-
-/// Why a frame from a peer is not a valid answer. Any of these closes the link.
-#[derive(Debug, thiserror::Error)]
-pub enum BadAnswer {
-    #[error(transparent)]
-    Base(#[from] AnswerFault),
-    #[error("an answer cannot be read: {0:?} does not decode: {1}")]
-    Unreadable(ExtensionKind, BodyError),
-    #[error("the peer sent a request, {0:?}, where only answers belong")]
-    Request(ExtensionKind),
-}
-
-/// Decodes a frame that arrived on a stream of a link.
-pub fn decode_answer(frame: Frame) -> Result<(CorrelationId, Answer<PeerReply>), BadAnswer> {
-    match frame {
-        Frame::Base(event) => {
-            let message = internal::on_answer_event(event)?;
-            let kind = message.kind();
-            Ok(answer_of(message).ok_or(AnswerFault::Request { kind })?)
+        Message::ConditionalOk(ok) => Answer::CacheOk(PeerReply::Versioned(Versioned {
+            applied: ok.applied,
+            version: ok.version,
+            value: ok.value,
+        })),
+        Message::StatusOk { status, .. } => {
+            Answer::ReplicateOk(PeerReply::Status(Box::new(status)))
         }
-        Frame::Extension { kind, body } => match Extension::decode(kind, body.clone()) {
-            Ok(Extension::FetchOk(correlation, _) | Extension::MultiRecordsOk(correlation, _)) => {
-                Ok((
-                    correlation,
-                    Answer::ReplicateOk(PeerReply::Cached(Some(body))),
-                ))
-            }
-            Ok(Extension::StatusOk {
-                correlation,
-                status,
-            }) => {
-                let reply = PeerReply::Status(Box::new(status));
-                Ok((correlation, Answer::ReplicateOk(reply)))
-            }
-            Ok(Extension::SurveyOk {
-                correlation,
-                report,
-            }) => {
-                let reply = PeerReply::Cached(Some(report));
-                Ok((correlation, Answer::ReplicateOk(reply)))
-            }
-            Ok(Extension::ConditionalOk(ok)) => {
-                let reply = PeerReply::Versioned(Versioned {
-                    applied: ok.applied,
-                    version: ok.version,
-                    value: ok.value,
-                });
-                Ok((ok.correlation, Answer::CacheOk(reply)))
-            }
-            Ok(_) => Err(BadAnswer::Request(kind)),
-            Err(error) => Err(BadAnswer::Unreadable(kind, error)),
-        },
-    }
+        Message::SurveyOk { report, .. } => Answer::ReplicateOk(PeerReply::Cached(Some(report))),
+        Message::FetchOk(_, answer) => Answer::ReplicateOk(PeerReply::Fetched(Box::new(answer))),
+        Message::MultiRecordsOk(_, answers) => Answer::ReplicateOk(PeerReply::Batches(answers)),
+        other => return Err(AnswerFault::Request { kind: other.kind() }),
+    };
+    Ok((correlation, answer))
 }
 
 /// The result that a lone publish would have had in place of a run's entry; `None` if the entry is stored.
@@ -200,20 +153,6 @@ pub fn greeting_of(inbound: &Inbound) -> Option<Incoming<'_>> {
     }
 }
 
-/// The family (requests that allow the same kinds of answer) to which `kind` belongs; `None` if `kind` is an answer.
-pub fn family_of(kind: Kind) -> Option<Family> {
-    let is_records = |log: &internal::ReplicaLog| Kind::records(*log) == kind;
-    Some(match kind.request_family()? {
-        internal::Family::Handshake => Family::Hello,
-        internal::Family::Publish => Family::Publish,
-        internal::Family::Cache => Family::Cache,
-        internal::Family::Replication => match internal::ReplicaLog::ALL.iter().any(is_records) {
-            true => Family::ReplicateRecords,
-            false => Family::ReplicateControl,
-        },
-    })
-}
-
 /// The family (requests that allow the same kinds of answer) of the request that forwards `op`.
 pub fn family_of_op(op: ForwardOp) -> Family {
     match op {
@@ -231,32 +170,6 @@ pub fn forward_op_of(op: CacheOpKind) -> ForwardOp {
         CacheOpKind::Delete => ForwardOp::CacheDelete,
         CacheOpKind::CounterAdd => ForwardOp::CounterAdd,
         CacheOpKind::CounterGet => ForwardOp::CounterGet,
-    }
-}
-
-/// The answer that refuses a forwarded request of kind `request`; `None` if it is to be served. `owner_addr`
-/// looks up the owner's internal address.
-pub fn refusal_of(
-    request: Kind,
-    correlation: CorrelationId,
-    admission: &ForwardAdmission,
-    owner_addr: impl FnOnce(&NodeId) -> String,
-) -> Result<Option<Message>, EncodeError> {
-    match admission {
-        ForwardAdmission::Serve => Ok(None),
-        ForwardAdmission::NotLeader(owner) => Ok(Some(Message::NotLeader(internal::NotLeader {
-            correlation,
-            node_id: Text::new(owner.node.as_str())?,
-            advertise_addr: Text::new(&owner_addr(&owner.node))?,
-            generation: owner.generation,
-        }))),
-        ForwardAdmission::Refuse { code, detail } => Ok(Some(internal::refusal(
-            request,
-            correlation,
-            *code,
-            Offset(0),
-            detail,
-        ))),
     }
 }
 
@@ -291,7 +204,10 @@ mod tests {
             correlation: CorrelationId(1),
             node_id: Text::new("a").unwrap(),
         });
-        assert_eq!(answer_of(hello), None);
+        assert_eq!(
+            answer_of(hello),
+            Err(AnswerFault::Request { kind: Kind::Hello })
+        );
     }
 
     /// `Family::allows` and the codec agree on which answers each request may get.
@@ -332,40 +248,18 @@ mod tests {
                 ));
             }
         }
-        let mut compared = 0;
-        for &kind in Kind::ALL {
-            let Some(family) = family_of(kind) else {
-                continue;
-            };
+        for (family, kind) in [
+            (Family::Hello, Kind::Hello),
+            (Family::Publish, Kind::AuthorizedForwardPublish),
+            (Family::Cache, Kind::AuthorizedForwardCacheOp),
+            (Family::ReplicateRecords, Kind::ReplicateRecords),
+            (Family::ReplicateControl, Kind::ReplicateBootstrap),
+        ] {
             for message in &answers {
                 let (_, answer) = answer_of(message.clone()).unwrap();
                 let allowed = family.allows(answer.shape());
                 assert_eq!(allowed, message.may_answer(kind), "{kind:?} {message:?}");
-                compared += 1;
             }
         }
-        assert_eq!(compared, 16 * 38);
-    }
-
-    #[test]
-    fn refusals_take_the_shape_of_their_request() {
-        let admission = ForwardAdmission::Refuse {
-            code: PeerCode::Overload,
-            detail: "queue full",
-        };
-        let refusal = |kind| {
-            refusal_of(kind, CorrelationId(9), &admission, |_| String::new())
-                .unwrap()
-                .unwrap()
-                .kind()
-        };
-        assert_eq!(
-            refusal(Kind::AuthorizedForwardPublish),
-            Kind::ForwardPublishError
-        );
-        assert_eq!(
-            refusal(Kind::AuthorizedForwardCacheOp),
-            Kind::ForwardCacheError
-        );
     }
 }

@@ -9,28 +9,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use felix_uring_machines::handshake::CloseCause;
-use felix_uring_protocol::wire::internal::ExtensionKind;
 
 use super::env::{CoreAt, Env, Event, Fault};
 use super::links::Link;
-
-/// The kinds of run that a broker's release reads.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RunsRead {
-    None,
-    OfOneCredential,
-    All,
-}
-
-impl RunsRead {
-    pub(super) fn includes(self, kind: ExtensionKind) -> bool {
-        match self {
-            Self::None => false,
-            Self::OfOneCredential => kind == ExtensionKind::Run,
-            Self::All => true,
-        }
-    }
-}
 
 /// An end closes its connection after this long without a packet.
 pub const IDLE_TIMEOUT_US: u64 = 2_000_000;
@@ -151,8 +132,8 @@ pub struct Network {
     pub(super) cores: Vec<usize>,
     /// Whether followers read frames of several batches.
     pub(super) shares_batches: bool,
-    /// The runs of publishes that each node reads.
-    pub(super) runs_read: Vec<RunsRead>,
+    /// Whether each node reads runs of publishes.
+    pub(super) reads_runs: Vec<bool>,
 }
 
 impl Network {
@@ -167,7 +148,7 @@ impl Network {
             links: latency_us.into_iter().map(links_from).collect(),
             cores: vec![cores; nodes],
             shares_batches: false,
-            runs_read: vec![RunsRead::All; nodes],
+            reads_runs: vec![true; nodes],
         }
     }
 

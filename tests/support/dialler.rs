@@ -6,10 +6,9 @@ use bytes::Bytes;
 use felix_uring::ids::{CorrelationId, Generation};
 use felix_uring::tls::INTERNAL_ALPN;
 use felix_uring::wire::internal::{
-    AckMode, Credential, ErrorCode, ForwardPublish, FrameReader, HEADER_BYTES, Hello, Message,
-    Payloads, ReadEvent, ShardRef, Text, decode_body, encode,
+    AckMode, Credential, ErrorCode, ForwardPublish, FrameReader, Hello, Message, Payloads,
+    ReadEvent, ShardRef, Text, decode_body, encode,
 };
-use felix_uring_protocol::wire::internal::{Extension, ExtensionKind};
 use felix_uring_server::local_cluster::{NAMESPACE, TENANT};
 
 use super::brokers::Brokers;
@@ -131,18 +130,6 @@ impl PeerStream {
     /// The next message. Panics if the stream ends or the wait times out.
     pub async fn message(&mut self) -> Message {
         self.next().await.unwrap_or_else(|why| panic!("{why}"))
-    }
-
-    /// The next answer, which must be of a kind beyond 24. No other answer may have been read in part.
-    pub async fn extension(&mut self) -> Extension {
-        let mut header = [0; HEADER_BYTES];
-        let read = within(PATIENCE, "an answer", self.recv.read_exact(&mut header));
-        read.await.expect("a header");
-        let [.., a, b, c, d, e, f] = header;
-        let kind = ExtensionKind::from_code(u16::from_be_bytes([a, b])).expect("an extension");
-        let mut body = vec![0; u32::from_be_bytes([c, d, e, f]) as usize];
-        self.recv.read_exact(&mut body).await.expect("a body");
-        Extension::decode(kind, body.into()).expect("a readable answer")
     }
 
     /// Sends STOP_SENDING for the answers.

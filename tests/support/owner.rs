@@ -151,20 +151,15 @@ async fn serve(
     while let Ok(Some(chunk)) = recv.read_chunk(1 << 20, true).await {
         reader.push(chunk.bytes);
         for event in reader.by_ref() {
-            let (kind, body) = match event {
-                ReadEvent::Frame { kind, body } => (kind, body),
-                // Refuse an unknown message kind: this peer knows only kinds 1 to 24.
-                ReadEvent::Unknown { correlation, .. } => {
-                    let _ = send
-                        .lock()
-                        .await
-                        .write_all(&unsupported(correlation.0))
-                        .await;
-                    continue;
-                }
-                other => panic!("the broker sent {other:?}"),
+            let ReadEvent::Frame { kind, body } = event else {
+                panic!("the broker sent {event:?}");
             };
             match decode_body(kind, body).expect("a readable request") {
+                // This peer knows only kinds 1 to 24.
+                request if kind.is_optional() => {
+                    let refusal = unsupported(request.correlation().0);
+                    let _ = send.lock().await.write_all(&refusal).await;
+                }
                 Message::Hello(hello) => {
                     let ok = Message::HelloOk(Hello {
                         correlation: hello.correlation,

@@ -13,9 +13,8 @@ use felix_uring_machines::backup::Inquiry;
 use felix_uring_machines::replication::types::logs_of;
 use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId, ShardId};
 use felix_uring_protocol::wire::internal::{
-    BackupAnswer, BackupOp, BackupRequest, ErrorCode, Extension, FetchAnswer, FetchForm,
-    FetchRequest, Frame, FrameReader, Hello, Message, ReadEvent, ReplicaLog, ShardRef, Text,
-    decode_body, encode,
+    BackupAnswer, BackupOp, BackupRequest, ErrorCode, FetchAnswer, FetchForm, FetchRequest,
+    FrameReader, Hello, Message, ReadEvent, ReplicaLog, ShardRef, Text, encode, on_answer_event,
 };
 use felix_uring_server::tls::PeerTls;
 use futures_util::stream::StreamExt;
@@ -60,7 +59,7 @@ pub(crate) struct Link {
     runtime: Handle,
     connection: Connection,
     requests: mpsc::Sender<[Bytes; 3]>,
-    answers: mpsc::Receiver<Frame>,
+    answers: mpsc::Receiver<ReadEvent>,
     next_id: u64,
     /// Requests that have had no answer, or a refusal.
     unanswered: usize,
@@ -235,14 +234,14 @@ async fn write_frames(
     }
 }
 
-async fn read_frames(mut stream: RecvStream, frames: mpsc::Sender<Frame>) -> Option<()> {
+async fn read_frames(mut stream: RecvStream, frames: mpsc::Sender<ReadEvent>) -> Option<()> {
     let (mut reader, mut chunks) = (FrameReader::new(), vec![Bytes::new(); 256]);
     loop {
         let count = stream.read_chunks(&mut chunks).await.ok()??;
         for chunk in &mut chunks[..count] {
             reader.push(std::mem::take(chunk));
         }
-        while let Some(frame) = reader.next_frame() {
+        for frame in reader.by_ref() {
             frames.send(frame).await.ok()?;
         }
     }
@@ -253,7 +252,7 @@ impl Greeted {
     fn await_answer(link: Link) -> Attempt<Self> {
         let mut greeted = Self(link);
         let frame = greeted.0.next_frame(ANSWER_TIMEOUT)?;
-        match message_of(frame) {
+        match on_answer_event(frame).ok() {
             Some(Message::HelloOk(_)) => Ok(greeted),
             other => Err(greeted.0.refused("this command", other)),
         }
@@ -282,13 +281,6 @@ impl Greeted {
 impl Drop for Greeted {
     fn drop(&mut self) {
         self.0.connection.close(0u32.into(), b"");
-    }
-}
-
-fn message_of(frame: Frame) -> Option<Message> {
-    match frame {
-        Frame::Base(ReadEvent::Frame { kind, body }) => decode_body(kind, body).ok(),
-        Frame::Base(_) | Frame::Extension { .. } => None,
     }
 }
 
@@ -333,7 +325,7 @@ impl Link {
             argument,
             data,
         };
-        self.send_frame(&Extension::Backup(request))
+        self.send_frame(&Message::Backup(request))
     }
 
     /// Asks a replica about the first records among `offsets`.
@@ -345,10 +337,10 @@ impl Link {
     ) -> Attempt<()> {
         let id = CorrelationId(self.next_id);
         let request = FetchRequest::new(id, at.shard_ref(), at.log, form, offsets);
-        self.send_frame(&Extension::Fetch(request))
+        self.send_frame(&Message::Fetch(request))
     }
 
-    fn send_frame(&mut self, request: &Extension) -> Attempt<()> {
+    fn send_frame(&mut self, request: &Message) -> Attempt<()> {
         self.next_id += 1;
         self.unanswered += 1;
         let frame = request.parts().map_err(CommandError::failed)?;
@@ -364,7 +356,7 @@ impl Link {
 
     fn receive_within(&mut self, timeout: Duration) -> Attempt<BackupAnswer> {
         self.receive_as("backups", timeout, |answer| match answer {
-            Extension::BackupOk(_, answer) => Some(answer),
+            Message::BackupOk(_, answer) => Some(answer.clone()),
             _ => None,
         })
     }
@@ -372,7 +364,7 @@ impl Link {
     /// The same for [`Self::send_fetch`].
     pub(crate) fn receive_fetched(&mut self, timeout: Duration) -> Attempt<FetchAnswer> {
         self.receive_as("this command", timeout, |answer| match answer {
-            Extension::FetchOk(_, answer) => Some(answer),
+            Message::FetchOk(_, answer) => Some(answer.clone()),
             _ => None,
         })
     }
@@ -382,21 +374,17 @@ impl Link {
         &mut self,
         feature: &str,
         timeout: Duration,
-        expected: fn(Extension) -> Option<T>,
+        expected: fn(&Message) -> Option<T>,
     ) -> Attempt<T> {
-        match self.next_frame(timeout)? {
-            Frame::Extension { kind, body } => match Extension::decode(kind, body).map(expected) {
-                Ok(Some(answer)) => {
-                    self.unanswered = self.unanswered.saturating_sub(1);
-                    Ok(answer)
-                }
-                _ => Err(self.refused(feature, None)),
-            },
-            frame => Err(self.refused(feature, message_of(frame))),
-        }
+        let message = on_answer_event(self.next_frame(timeout)?).ok();
+        let Some(answer) = message.as_ref().and_then(expected) else {
+            return Err(self.refused(feature, message));
+        };
+        self.unanswered = self.unanswered.saturating_sub(1);
+        Ok(answer)
     }
 
-    fn next_frame(&mut self, limit: Duration) -> Attempt<Frame> {
+    fn next_frame(&mut self, limit: Duration) -> Attempt<ReadEvent> {
         let next = async { timeout(limit, self.answers.recv()).await };
         let frame = self.runtime.block_on(next).ok().flatten();
         frame.ok_or_else(|| self.closed())

@@ -155,7 +155,7 @@ pub struct Limits {
     /// Unanswered replication bytes of one leader's connection.
     pub peer_replication_bytes: usize,
     /// With so many requests in flight, a link asks its peer whether it reads runs, or frames of several batches.
-    pub multi_publish_from: usize,
+    pub probe_from: usize,
     /// The bytes of writes that are admitted before anything is known of how fast they are answered.
     pub first_window_bytes: usize,
     /// While no more connections than this write to a broker, none of their writes waits for others.
@@ -191,7 +191,7 @@ impl Default for Limits {
             bulk_piece_bytes: 1 << 20,
             has_short_appends: true,
             peer_replication_bytes: felix_uring_protocol::limits::PEER_REPLICATION_BYTES,
-            multi_publish_from: 8,
+            probe_from: 8,
             first_window_bytes: 2 << 20,
             few_clients: 64,
         }

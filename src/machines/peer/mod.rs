@@ -83,21 +83,10 @@ pub struct Request<T> {
 
 /// Where and how a request that is in flight must be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Placed {
     pub stream: StreamSlot,
     pub correlation: CorrelationId,
     pub kind: ForwardKind,
-}
-
-impl Placed {
-    pub fn new(stream: StreamSlot, correlation: CorrelationId, kind: ForwardKind) -> Self {
-        Self {
-            stream,
-            correlation,
-            kind,
-        }
-    }
 }
 
 /// An answer from the peer, decoded. `R` is what a success carries.

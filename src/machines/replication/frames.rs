@@ -4,8 +4,8 @@
 use bytes::{Bytes, BytesMut};
 use felix_uring_protocol::ids::{CorrelationId, Offset};
 use felix_uring_protocol::wire::internal::{
-    Bootstrap, EncodeError, Extension, Kind, LogBatch, MarkedRecords, Message, Rebuild, Records,
-    ReplicaLog, ShardRef, Text, encode, records_parts, refusal, replicate_ok_frame,
+    Bootstrap, EncodeError, Kind, LogBatch, MarkedRecords, Message, Rebuild, Records, ReplicaLog,
+    ShardRef, Text, encode, refusal, replicate_ok_frame,
 };
 
 use super::leader::Answered;
@@ -38,7 +38,7 @@ impl RequestFrame {
         }
     }
 
-    pub fn of_records(m: Records, commit: Option<u64>) -> Self {
+    fn of_records(m: Records, commit: Option<u64>) -> Self {
         let body = ReplicateBody::Records {
             first_offset: m.first_offset.0,
             checksum: m.checksum,
@@ -47,61 +47,38 @@ impl RequestFrame {
         Self::new(m.correlation, m.shard, m.log, body.with_commit(commit))
     }
 
-    pub fn of_bootstrap(m: Bootstrap) -> Self {
-        let base_offset = m.base_offset.0;
-        let body = ReplicateBody::Bootstrap { base_offset };
-        Self::new(m.correlation, m.shard, m.log, body)
-    }
-
-    pub fn of_rebuild(m: Rebuild) -> Self {
-        let base_offset = m.base_offset.0;
-        let body = ReplicateBody::Rebuild { base_offset };
-        Self::new(m.correlation, m.shard, m.log, body)
-    }
-
     /// `None` if the message is not a replication request.
-    pub fn of_extension(extension: Extension) -> Option<Self> {
-        Some(match extension {
-            Extension::Records(mut m) => {
+    pub fn of(message: Message) -> Option<Self> {
+        Some(match message {
+            Message::Records(m) => Self::of_records(m, None),
+            Message::MarkedRecords(mut m) => {
                 if let Some(generations) = m.generations.filter(|it| !it.is_empty()) {
                     m.records.payloads = m.records.payloads.with_generations(&generations);
                 }
                 Self::of_records(m.records, m.commit)
             }
-            Extension::Status {
+            Message::Status {
                 correlation,
                 shard,
                 log,
                 confirm,
             } => Self::new(correlation, shard, log, ReplicateBody::Status { confirm }),
-            Extension::Trim(m) => {
+            Message::Trim(m) => {
                 let base_offset = m.base_offset.0;
                 let body = ReplicateBody::Trim { base_offset };
                 Self::new(m.correlation, m.shard, m.log, body)
             }
-            Extension::StatusOk { .. }
-            | Extension::Survey { .. }
-            | Extension::SurveyOk { .. }
-            | Extension::GroupNames { .. }
-            | Extension::Directory { .. }
-            | Extension::Fence { .. }
-            | Extension::Backup(_)
-            | Extension::BackupOk(..)
-            | Extension::Fetch(_)
-            | Extension::FetchOk(..)
-            | Extension::ConditionalOp(..)
-            | Extension::MultiPublish(_)
-            | Extension::MultiRecords(..)
-            | Extension::MultiRecordsOk(..)
-            | Extension::MultiPublishProbe(_)
-            | Extension::HandlePublish(_)
-            | Extension::HandlePublishProbe(_)
-            | Extension::Run(_)
-            | Extension::RunProbe(_)
-            | Extension::RunAnswer(_)
-            | Extension::SharedRun(_)
-            | Extension::SharedRunProbe(_)
-            | Extension::ConditionalOk(_) => return None,
+            Message::Bootstrap(m) => {
+                let base_offset = m.base_offset.0;
+                let body = ReplicateBody::Bootstrap { base_offset };
+                Self::new(m.correlation, m.shard, m.log, body)
+            }
+            Message::Rebuild(m) => {
+                let base_offset = m.base_offset.0;
+                let body = ReplicateBody::Rebuild { base_offset };
+                Self::new(m.correlation, m.shard, m.log, body)
+            }
+            _ => return None,
         })
     }
 
@@ -118,7 +95,6 @@ impl RequestFrame {
             log,
             body,
         } = self;
-        let whole = |message| encode(&message).map(|frame| [frame, Bytes::new(), Bytes::new()]);
         let offer = |shard, base| Bootstrap {
             correlation,
             log,
@@ -126,7 +102,7 @@ impl RequestFrame {
             base_offset: Offset(base),
         };
         let commit = body.commit();
-        match body {
+        let message = match body {
             ReplicateBody::Records {
                 first_offset,
                 checksum,
@@ -146,41 +122,36 @@ impl RequestFrame {
                     checksum,
                     payloads,
                 };
-                let generations =
-                    Some(records.payloads.generations().to_vec()).filter(|it| !it.is_empty());
-                match commit.is_some()
-                    || generations.is_some()
-                    || records.payloads.marks().is_some()
-                {
-                    true => Extension::Records(MarkedRecords {
+                let generations = records.payloads.generations();
+                let generations = (!generations.is_empty()).then(|| generations.into());
+                if commit.is_some() || generations.is_some() || records.payloads.marks().is_some() {
+                    Message::MarkedRecords(MarkedRecords {
                         records,
                         commit,
                         generations,
                     })
-                    .parts_in(scratch),
-                    false => records_parts(&records).map(|[head, rest]| [head, rest, Bytes::new()]),
+                } else {
+                    Message::Records(records)
                 }
             }
             ReplicateBody::Bootstrap { base_offset } => {
-                whole(Message::Bootstrap(offer(shard, base_offset)))
+                Message::Bootstrap(offer(shard, base_offset))
             }
-            ReplicateBody::Rebuild { base_offset } => whole(Message::Rebuild(Rebuild {
+            ReplicateBody::Rebuild { base_offset } => Message::Rebuild(Rebuild {
                 correlation,
                 shard,
                 log,
                 base_offset: Offset(base_offset),
-            })),
-            ReplicateBody::Trim { base_offset } => {
-                Extension::Trim(offer(shard, base_offset)).parts()
-            }
-            ReplicateBody::Status { confirm } => Extension::Status {
+            }),
+            ReplicateBody::Trim { base_offset } => Message::Trim(offer(shard, base_offset)),
+            ReplicateBody::Status { confirm } => Message::Status {
                 correlation,
                 shard,
                 log,
                 confirm,
-            }
-            .parts(),
-        }
+            },
+        };
+        message.parts_in(scratch)
     }
 }
 
@@ -244,8 +215,8 @@ impl ReplicateBody {
         })
     }
 
-    /// The request's class, which decides how the link treats its answer. Older peers answer `Committed`, `Status` and
-    /// `Trim` with `Malformed`, so these are classed as `ReplicateRecords`, where that answer does not close the link.
+    /// The request's class, which decides how the link treats its answer. Foreign peers may answer `Committed`, `Status`
+    /// and `Trim` with `Malformed`, so these are classed as `ReplicateRecords`, where that answer keeps the link.
     pub fn family(&self) -> Family {
         match self {
             Self::Bootstrap { .. } | Self::Rebuild { .. } => Family::ReplicateControl,
@@ -264,13 +235,10 @@ impl ReplicateAnswer {
                 let frame = replicate_ok_frame(correlation, Offset(durable_offset));
                 return Bytes::copy_from_slice(&frame);
             }
-            Self::Status(status) => {
-                let answer = Extension::StatusOk {
-                    correlation,
-                    status,
-                };
-                answer.parts().map(|[frame, ..]| frame)
-            }
+            Self::Status(status) => encode(&Message::StatusOk {
+                correlation,
+                status,
+            }),
             Self::Refused {
                 code,
                 expected_offset,
@@ -296,7 +264,11 @@ impl Answered {
             SendResult::NotSent(_) => Self::NotSent,
             // Only `Unknown` can occur here: the link never passes on the other replies for a replication request.
             SendResult::Ok(
-                PeerReply::Appended(_) | PeerReply::Cached(_) | PeerReply::Versioned(_),
+                PeerReply::Appended(_)
+                | PeerReply::Cached(_)
+                | PeerReply::Versioned(_)
+                | PeerReply::Fetched(_)
+                | PeerReply::Batches(_),
             )
             | SendResult::NotLeader(_)
             | SendResult::Unknown(_) => Self::Unknown,

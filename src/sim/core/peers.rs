@@ -1,5 +1,5 @@
 //! Carries frames between simulated brokers. Each request is decoded and shown to the checkers when it is sent. It may
-//! then be altered, duplicated or answered here, to model an older or a faulty peer.
+//! then be altered, duplicated or answered here, to model a foreign or a faulty peer.
 
 use bytes::Bytes;
 use felix_uring_engine::transport::{self, CloseReason};
@@ -12,8 +12,8 @@ use felix_uring_machines::replication::types::kind_of;
 use felix_uring_machines::replication::{ReplicateAnswer, ReplicateBody};
 use felix_uring_protocol::ids::{CorrelationId, Generation, Offset};
 use felix_uring_protocol::wire::internal::{
-    Credential, Extension, Frame, FrameReader, LogBatch, Message, NotLeader, Payloads, ReadEvent,
-    ShardRef, Text, decode_body, encode, refusal,
+    Credential, LogBatch, Message, NotLeader, Payloads, ShardRef, Text, decode_frame, encode,
+    refusal,
 };
 
 use super::Core;
@@ -36,13 +36,8 @@ pub(super) struct Wire<'a> {
 }
 
 impl Wire<'_> {
-    fn send(&mut self, frame: Bytes) {
+    pub(super) fn send(&mut self, frame: Bytes) {
         self.env.send(self.conn, Side::Dialler, self.stream, frame);
-    }
-
-    pub(super) fn send_extension(&mut self, message: Extension) {
-        let [frame, ..] = message.parts().expect("it fits");
-        self.send(frame);
     }
 
     pub(super) fn answer(&mut self, frame: Bytes) {
@@ -121,50 +116,32 @@ impl Core {
             stream,
             to,
         };
-        let mut reader = FrameReader::new();
-        reader.push(frame.clone());
-        let request = match reader.next_frame() {
-            Some(Frame::Extension { .. }) if wire.is_legacy() => {
-                return wire.send(of_unknown_kind(&frame));
-            }
-            Some(Frame::Extension { kind, body }) => match Extension::decode(kind, body) {
-                Ok(Extension::ConditionalOp(op, _)) => {
-                    return self.on_lone_forward(wire, Message::CacheOp(op), frame);
-                }
-                Ok(Extension::Survey { .. } | Extension::Fetch(_) | Extension::Fence { .. }) => {
-                    return wire.send(frame);
-                }
-                // Scripts and false refusals act on single requests, so some followers read no shared frames.
-                Ok(Extension::MultiRecords(_, batches))
-                    if batches.is_empty() && !wire.env.network.shares_batches =>
-                {
-                    return wire.send(of_unknown_kind(&frame));
-                }
-                Ok(Extension::RunProbe(_) | Extension::SharedRunProbe(_)) => {
-                    let is_read = wire.env.network.runs_read[to].includes(kind);
-                    return wire.send(if is_read {
-                        frame
-                    } else {
-                        of_unknown_kind(&frame)
-                    });
-                }
-                Ok(Extension::Run(run)) => return self.on_run(wire, kind, run.into()),
-                Ok(Extension::SharedRun(run)) => return self.on_run(wire, kind, run),
-                Ok(Extension::MultiRecords(id, batches)) => {
-                    return self.on_multi_records(wire, id, batches);
-                }
-                extension => extension.ok().and_then(RequestFrame::of_extension),
-            },
-            Some(Frame::Base(ReadEvent::Frame { kind, body })) => match decode_body(kind, body) {
-                Ok(Message::Records(m)) => Some(RequestFrame::of_records(m, None)),
-                Ok(Message::Bootstrap(m)) => Some(RequestFrame::of_bootstrap(m)),
-                Ok(Message::Rebuild(m)) => Some(RequestFrame::of_rebuild(m)),
-                Ok(message) => return self.on_lone_forward(wire, message, frame),
-                Err(_) => None,
-            },
-            _ => None,
+        let message = decode_frame(frame.clone()).expect("I41: an unreadable request");
+        let network = &wire.env.network;
+        let is_unknown = match &message {
+            _ if wire.is_legacy() => message.kind().is_optional(),
+            // Scripts and false refusals act on single requests, so some followers read no shared frames.
+            Message::MultiRecords(_, batches) => batches.is_empty() && !network.shares_batches,
+            Message::SharedRunProbe(_) => !network.reads_runs[to],
+            _ => false,
         };
-        self.on_replicate(wire, request.expect("I41: an unreadable request"), frame);
+        if is_unknown {
+            return wire.send(of_unknown_kind(&frame));
+        }
+        match message {
+            Message::ForwardPublish(_) | Message::CacheOp(_) => {
+                self.on_lone_forward(wire, message, frame)
+            }
+            Message::ConditionalOp(op, _) => {
+                self.on_lone_forward(wire, Message::CacheOp(*op), frame)
+            }
+            Message::SharedRun(run) => self.on_run(wire, run),
+            Message::MultiRecords(id, batches) => self.on_multi_records(wire, id, batches),
+            message => match RequestFrame::of(message) {
+                Some(request) => self.on_replicate(wire, request, frame),
+                None => wire.send(frame),
+            },
+        }
     }
 
     fn on_lone_forward(&mut self, mut wire: Wire<'_>, mut message: Message, frame: Bytes) {
@@ -274,9 +251,7 @@ impl Core {
                 batch.payloads = damaged(&batch.payloads, wire.env.random.faults.number());
             }
         }
-        let [frame, ..] = Extension::MultiRecords(correlation, batches)
-            .parts()
-            .expect("it fits");
+        let frame = encoded(&Message::MultiRecords(correlation, batches));
         wire.send(frame.clone());
         if wire.env.injects(Fault::LateDuplicate, 10) {
             wire.send(unawaited(&frame));

@@ -3,8 +3,8 @@
 use felix_uring_machines::outcome::PeerCode;
 use felix_uring_protocol::ids::Offset;
 use felix_uring_protocol::wire::internal::{
-    Credential, EntryAnswer, EntryOutcome, Extension, ExtensionKind, Kind, Run, RunAnswer,
-    RunEntry, SharedRun, Text, refusal,
+    Credential, EntryAnswer, EntryOutcome, Kind, Message, RunAnswer, RunEntry, SharedRun, Text,
+    refusal,
 };
 
 use super::Core;
@@ -19,9 +19,9 @@ impl Core {
         running.map_or(0, |running| running.metrics.forwards_acked.get())
     }
 
-    pub(super) fn on_run(&mut self, mut wire: Wire<'_>, kind: ExtensionKind, mut run: SharedRun) {
+    pub(super) fn on_run(&mut self, mut wire: Wire<'_>, mut run: SharedRun) {
         assert!(
-            wire.env.network.runs_read[wire.to].includes(kind),
+            wire.env.network.reads_runs[wire.to],
             "I41: a run for a peer that has refused the kind"
         );
         wire.env.judge.count("publish_runs", 1);
@@ -42,33 +42,18 @@ impl Core {
         }
         inject_refusals(&mut wire, &mut run);
         // A run that has lost all its entries is still sent, because it may carry a credential.
-        send(&mut wire, kind, run.clone());
+        wire.send(encoded(&Message::SharedRun(run.clone())));
         if wire.forges() {
-            forge(&mut wire, kind, run);
+            forge(&mut wire, run);
         }
     }
-}
-
-/// Sends a run in the kind that it came in.
-fn send(wire: &mut Wire<'_>, kind: ExtensionKind, mut run: SharedRun) {
-    if kind == ExtensionKind::SharedRun {
-        return wire.send_extension(Extension::SharedRun(run));
-    }
-    let sender = run.senders.remove(0);
-    wire.send_extension(Extension::Run(Run {
-        correlation: run.correlation,
-        tenant: run.tenant,
-        handle: sender.handle,
-        credential: sender.credential,
-        sections: run.sections,
-    }));
 }
 
 /// Sometimes answers the whole run, or some entries, in the owner's name. Those are taken out of the run.
 fn inject_refusals(wire: &mut Wire<'_>, run: &mut SharedRun) {
     let correlation = run.correlation;
     if run.sections.len() > 1 && wire.sheds() {
-        let kind = Kind::AuthorizedForwardPublish;
+        let kind = Kind::SharedRun;
         let shed = refusal(kind, correlation, PeerCode::Overload, Offset(0), "shedding");
         wire.answer(encoded(&shed));
         run.correlation = UNAWAITED;
@@ -84,13 +69,12 @@ fn inject_refusals(wire: &mut Wire<'_>, run: &mut SharedRun) {
     }
     run.sections.retain(|section| !section.entries.is_empty());
     if !entries.is_empty() {
-        let answer = Extension::RunAnswer(RunAnswer {
+        let answer = Message::RunAnswer(RunAnswer {
             correlation,
             is_last: false,
             entries,
         });
-        let [frame, ..] = answer.parts().expect("it fits");
-        wire.answer(frame);
+        wire.answer(encoded(&answer));
     }
 }
 
@@ -113,7 +97,7 @@ fn made_up_answer(wire: &mut Wire<'_>, entry: &RunEntry) -> Option<EntryAnswer> 
 }
 
 /// Repeats a run with a bad token, to test that the leader checks the token itself.
-fn forge(wire: &mut Wire<'_>, kind: ExtensionKind, mut run: SharedRun) {
+fn forge(wire: &mut Wire<'_>, mut run: SharedRun) {
     // A credential replaces those from its handle on, and only the newest can be put back.
     run.senders.retain(|sender| sender.credential.is_some());
     let Some(mut genuine) = run.senders.pop() else {
@@ -130,8 +114,8 @@ fn forge(wire: &mut Wire<'_>, kind: ExtensionKind, mut run: SharedRun) {
     {
         entry.payloads = forged_records();
     }
-    send(wire, kind, run.clone());
+    wire.send(encoded(&Message::SharedRun(run.clone())));
     run.senders = vec![genuine];
     run.sections.clear();
-    send(wire, kind, run);
+    wire.send(encoded(&Message::SharedRun(run)));
 }

@@ -74,7 +74,7 @@ pub(super) fn limits(
         value_compaction: COMPACTION,
         counter_compaction: COMPACTION,
         expire_quantum: 2,
-        multi_publish_from: 1,
+        probe_from: 1,
         bulk_piece_bytes: *choices.pick(&[40, 1 << 20]),
         ..Limits::default()
     }

@@ -12,7 +12,6 @@ use super::script::{RunTamper, Setup};
 use crate::catalog::{Acknowledge, TENANTS, node_index};
 use crate::core::{CoreInput, HEALED_QUEUE_CAPACITY, NARROW_IN_FLIGHT};
 use crate::disk::{LogKey, SimLog};
-use crate::network::RunsRead;
 use crate::tenancy::Tenancy;
 use crate::workload::{Subject, mint_with, token, unmarked_record};
 use crate::world::World;
@@ -21,7 +20,6 @@ scenarios! {
     a_read_travels_as_one_run: Streams::quorum(),
     a_read_travels_as_one_run_to_each_own_core: Streams::quorum(),
     two_clients_share_a_run: Streams::quorum(),
-    an_owner_of_an_older_release_gets_a_run_for_each_client: Streams::quorum(),
     a_refused_token_touches_no_other_entry_of_a_run: Streams::quorum(),
     entries_are_tried_again_with_their_own_credentials: Streams::quorum(),
     an_owner_without_runs_gets_lone_publishes: Streams::quorum(),
@@ -249,14 +247,6 @@ fn two_clients_share_a_run(world: &mut World) {
     assert_eq!(world.counted("runs_of_several_clients"), 1);
 }
 
-fn an_owner_of_an_older_release_gets_a_run_for_each_client(world: &mut World) {
-    add_second_publisher(world);
-    world.env.network.runs_read[OWNER] = RunsRead::OfOneCredential;
-    warm_up(world);
-    assert_eq!(read_for(world, 100), Ends::stored(READ));
-    assert_eq!(world.counted("publish_runs"), 2);
-}
-
 fn a_refused_token_touches_no_other_entry_of_a_run(world: &mut World) {
     add_second_publisher(world);
     warm_up(world);
@@ -294,7 +284,7 @@ fn entries_are_tried_again_with_their_own_credentials(world: &mut World) {
 }
 
 fn an_owner_without_runs_gets_lone_publishes(world: &mut World) {
-    world.env.network.runs_read[OWNER] = RunsRead::None;
+    world.env.network.reads_runs[OWNER] = false;
     warm_up(world);
     assert_eq!(read_for(world, 100), Ends::stored(READ));
 }

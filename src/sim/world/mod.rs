@@ -21,7 +21,7 @@ use super::features::Feature;
 use super::figure_eight::FigureEight;
 use super::incidents::Incidents;
 use super::moves::PlannedMove;
-use super::network::{Network, RunsRead};
+use super::network::Network;
 use super::queue::Queue;
 use super::random::{Choices, Random};
 use super::reports::Reports;
@@ -117,9 +117,8 @@ impl World {
         world.env.etcd.losses = Feature::AcceptedLosses.choices(seed);
         world.env.network.shares_batches = Feature::SharedBatches.is_on(seed);
         if let Some(mut releases) = Feature::ReleasesWithoutRuns.choices(seed) {
-            let kinds = [RunsRead::None, RunsRead::OfOneCredential, RunsRead::All];
-            let runs_read = &mut world.env.network.runs_read;
-            runs_read.fill_with(|| *releases.pick(&kinds));
+            let reads_runs = &mut world.env.network.reads_runs;
+            reads_runs.fill_with(|| *releases.pick(&[false, true, true]));
         }
         if let Some(mut hosts) = Feature::UnequalCores.choices(seed) {
             world

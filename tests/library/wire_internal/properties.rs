@@ -366,11 +366,11 @@ proptest! {
             reader.push(Bytes::copy_from_slice(chunk));
             // Read only after every second chunk, so that the reader sometimes holds two.
             if cut % 2 == 0 {
-                events.extend(std::iter::from_fn(|| reader.next_frame()));
+                events.extend(reader.by_ref());
             }
             (rest, cut) = (behind, cut + 1);
         }
-        events.extend(std::iter::from_fn(|| reader.next_frame()));
+        events.extend(reader.by_ref());
         prop_assert_eq!(events, expected);
         prop_assert_eq!(reader.finish().is_ok(), at_boundary);
     }

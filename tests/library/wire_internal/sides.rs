@@ -8,7 +8,11 @@ use felix_uring::wire::internal::{
 
 use super::vectors::{frame_of, lines};
 
-/// One message of every kind.
+fn required_kinds() -> impl Iterator<Item = &'static Kind> {
+    Kind::ALL.iter().filter(|kind| !kind.is_optional())
+}
+
+/// One message of every kind that each peer reads.
 fn samples() -> Vec<Message> {
     let mut samples: Vec<Message> = Vec::new();
     for vector in lines("internal-valid.jsonl") {
@@ -19,14 +23,14 @@ fn samples() -> Vec<Message> {
             samples.push(message);
         }
     }
-    assert_eq!(samples.len(), Kind::ALL.len());
+    assert_eq!(samples.len(), required_kinds().count());
     samples
 }
 
 #[test]
 fn answers_belong_to_the_requests_the_protocol_names() {
     for answer in samples() {
-        for request in Kind::ALL {
+        for request in required_kinds() {
             let code = answer.kind().code();
             let allowed = match request.code() {
                 1 | 22 => [2, 3, 4].contains(&code),

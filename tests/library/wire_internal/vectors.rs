@@ -321,7 +321,7 @@ fn assert_malformed(vector: &Value, event: ReadEvent) {
 }
 
 #[test]
-fn later_kinds_are_answered_unsupported_and_stepped_over() {
+fn unknown_later_kinds_are_answered_unsupported_and_stepped_over() {
     for (file, expected) in [
         ("internal-valid-later.jsonl", 337),
         ("internal-valid-preview.jsonl", 27),
@@ -329,6 +329,10 @@ fn later_kinds_are_answered_unsupported_and_stepped_over() {
         count(file, expected, |vector| {
             let name = &vector["name"];
             let frame = frame_of(vector);
+            if Kind::from_code(u16::from_be_bytes([frame[6], frame[7]])).is_some() {
+                // The protocol package checks the vectors of the kinds that this broker reads.
+                return;
+            }
             let correlation = u64::from_be_bytes(frame[12..20].try_into().expect("8 bytes"));
             let mut reader = reader_with_next(frame);
             let Some(Inbound::Refuse { answer, .. }) = reader.next().map(on_request_event) else {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use felix_uring::ids::CorrelationId;
-use felix_uring::wire::internal::{BackupOp, BackupRequest, Extension, ReplicaLog};
+use felix_uring::wire::internal::{BackupOp, BackupRequest, Message, ReplicaLog};
 
 use super::{Backups, RECEIVED, files_below, payloads, with_streams};
 use crate::support::brokers::{Brokers, FIRST, SECOND};
@@ -76,7 +76,7 @@ async fn records_are_not_sent_if_the_generation_changed_while_the_disk_was_read(
     let (held, peer) = (lease(&segment), PeerClient::connect(&brokers, 1, 0).await);
     let mut stream = peer.greeted("node-2").await;
     for (id, generation) in [(1, 5), (2, 4)] {
-        let read = Extension::Backup(BackupRequest {
+        let read = Message::Backup(BackupRequest {
             correlation: CorrelationId(id),
             shard: shard(FIRST, generation),
             log: ReplicaLog::Stream,

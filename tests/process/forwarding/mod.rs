@@ -6,4 +6,3 @@ mod network;
 mod outcomes;
 mod ownership;
 mod runs;
-mod shared_frames;

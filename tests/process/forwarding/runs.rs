@@ -1,4 +1,4 @@
-//! Runs (kinds 0x4615 and 0x4617), in which the small publishes of one turn travel to their owner together.
+//! Runs (kind 0x4617), in which the small publishes of one turn travel to their owner together.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,11 +6,12 @@ use std::time::Duration;
 use felix_uring::auth::LEEWAY_S;
 use felix_uring::ids::{CorrelationId, Generation};
 use felix_uring::wire::client::PublishOutcome;
+use felix_uring::wire::client::messages::StartAt;
 use felix_uring::wire::internal::{
     AckMode, Credential, ErrorCode, ForwardPublish, Message, Payloads, ShardRef, Text,
 };
 use felix_uring_protocol::wire::internal::{
-    EntryOutcome, Extension, Run, RunEntry, RunSection, SharedRun,
+    EntryOutcome, RunEntry, RunSection, RunSender, SharedRun,
 };
 use felix_uring_server::local_cluster::{NAMESPACE, ShardedSpec, TENANT};
 use rand::rngs::StdRng;
@@ -22,6 +23,7 @@ use crate::support::brokers::{Brokers, FIRST, SECOND};
 use crate::support::client::{Client, blob, call, publish_frame, refusal};
 use crate::support::dialler::{PeerClient, PeerStream, frame};
 use crate::support::now_s;
+use crate::support::owner::ScriptedOwner;
 
 /// A further stream that the first broker leads.
 const WIDE: &str = "wide";
@@ -44,7 +46,7 @@ enum Verdict {
     Redirected(Text, Generation),
 }
 
-fn random_run(random: &mut StdRng, tokens: &[String]) -> Run {
+fn random_run(random: &mut StdRng, tokens: &[String]) -> SharedRun {
     let mut ids = 0..;
     let mut sections = Vec::new();
     for _ in 0..random.random_range(1..=4) {
@@ -67,22 +69,31 @@ fn random_run(random: &mut StdRng, tokens: &[String]) -> Run {
             entries,
         });
     }
-    Run {
+    run_of(tokens.choose(random).map(String::as_str), sections)
+}
+
+/// A run of one client, under handle 0. Without a `token`, that handle keeps the one that it has.
+fn run_of(token: Option<&str>, sections: Vec<RunSection>) -> SharedRun {
+    let sender = RunSender {
+        first_id: 0,
+        handle: 0,
+        credential: token.map(|token| Credential::new(token).unwrap()),
+    };
+    SharedRun {
         correlation: CorrelationId(1),
         tenant: Text::shortened(TENANT),
-        handle: 0,
-        credential: Credential::new(tokens.choose(random).unwrap()).ok(),
+        has_many_writers: false,
+        senders: vec![sender],
         sections,
     }
 }
 
-async fn send_run(stream: &mut PeerStream, run: &Run) {
-    let frame = Extension::Run(run.clone()).parts().unwrap().concat();
-    stream.send(frame).await;
+async fn send_run(stream: &mut PeerStream, run: &SharedRun) {
+    stream.send(frame(&Message::SharedRun(run.clone()))).await;
 }
 
 /// The outcome of each entry by its id.
-async fn outcomes_of_run(stream: &mut PeerStream, run: &Run) -> BTreeMap<u8, EntryOutcome> {
+async fn outcomes_of_run(stream: &mut PeerStream, run: &SharedRun) -> BTreeMap<u8, EntryOutcome> {
     send_run(stream, run).await;
     read_outcomes(stream).await
 }
@@ -90,7 +101,7 @@ async fn outcomes_of_run(stream: &mut PeerStream, run: &Run) -> BTreeMap<u8, Ent
 async fn read_outcomes(stream: &mut PeerStream) -> BTreeMap<u8, EntryOutcome> {
     let mut outcomes = BTreeMap::new();
     loop {
-        let Extension::RunAnswer(answer) = stream.extension().await else {
+        let Message::RunAnswer(answer) = stream.message().await else {
             panic!("a run got another answer");
         };
         for entry in answer.entries {
@@ -108,7 +119,7 @@ async fn read_outcomes(stream: &mut PeerStream) -> BTreeMap<u8, EntryOutcome> {
 
 async fn outcome_alone(
     stream: &mut PeerStream,
-    run: &Run,
+    run: &SharedRun,
     section: &RunSection,
     entry: &RunEntry,
 ) -> EntryOutcome {
@@ -123,7 +134,7 @@ async fn outcome_alone(
         },
         ack: AckMode::OnCommit,
         payloads: entry.payloads.clone(),
-        credential: run.credential.clone(),
+        credential: run.senders[0].credential.clone(),
     });
     stream.send(frame(&publish)).await;
     match stream.message().await {
@@ -221,10 +232,7 @@ async fn a_run_admits_exactly_what_lone_publishes_do() {
 async fn a_run_that_cannot_be_read_closes_its_connection_and_stores_nothing() {
     let brokers = brokers();
     let whole = random_run(&mut StdRng::seed_from_u64(2), &[brokers.token()]);
-    let unknown_handle = Run {
-        credential: None,
-        ..whole.clone()
-    };
+    let unknown_handle = run_of(None, whole.sections.clone());
     let mut repeated_id = whole;
     repeated_id.sections.extend_from_within(..);
     for run in [unknown_handle, repeated_id] {
@@ -258,15 +266,12 @@ async fn the_entries_of_a_shared_run_share_an_append_and_keep_their_own_tokens()
         generation: Generation(1),
         payloads: Payloads::from_slices([name, name]).unwrap(),
     };
-    let mut run = SharedRun::from(random_run(
-        &mut StdRng::seed_from_u64(3),
-        &[brokers.token()],
-    ));
-    run.sections = vec![RunSection {
+    let section = RunSection {
         namespace: Text::shortened(NAMESPACE),
         stream: Text::shortened(FIRST),
         entries: (0..).zip(names).map(entry).collect(),
-    }];
+    };
+    let mut run = run_of(None, vec![section]);
     run.senders = vec![run.senders[0].clone(); names.len()];
     for (id, sender) in (0..).zip(&mut run.senders) {
         sender.first_id = id;
@@ -275,9 +280,7 @@ async fn the_entries_of_a_shared_run_share_an_append_and_keep_their_own_tokens()
     }
     let peer = PeerClient::connect(&brokers, 1, 0).await;
     let mut stream = peer.greeted("node-2").await;
-    stream
-        .send(Extension::SharedRun(run).parts().unwrap().concat())
-        .await;
+    send_run(&mut stream, &run).await;
 
     let offset_of = |outcome| match outcome {
         EntryOutcome::Stored { first_offset } => Some(first_offset.0),
@@ -306,25 +309,24 @@ async fn the_entries_of_a_shared_run_share_an_append_and_keep_their_own_tokens()
     }
 }
 
+fn one_record(name: &str, token: Option<&str>) -> SharedRun {
+    let entry = RunEntry {
+        id: 0,
+        shard: 0,
+        generation: Generation(1),
+        payloads: Payloads::from_slices(["record"]).unwrap(),
+    };
+    let section = RunSection {
+        namespace: Text::shortened(NAMESPACE),
+        stream: Text::shortened(name),
+        entries: vec![entry],
+    };
+    run_of(token, vec![section])
+}
+
 /// Publishes under handle 0, and returns whether that was stored. `token` is sent only the first time.
 async fn is_stored(stream: &mut PeerStream, name: &str, token: Option<&str>) -> bool {
-    let run = Run {
-        correlation: CorrelationId(1),
-        tenant: Text::shortened(TENANT),
-        handle: 0,
-        credential: token.map(|token| Credential::new(token).unwrap()),
-        sections: vec![RunSection {
-            namespace: Text::shortened(NAMESPACE),
-            stream: Text::shortened(name),
-            entries: vec![RunEntry {
-                id: 0,
-                shard: 0,
-                generation: Generation(1),
-                payloads: Payloads::from_slices(["record"]).unwrap(),
-            }],
-        }],
-    };
-    let outcomes = outcomes_of_run(stream, &run).await;
+    let outcomes = outcomes_of_run(stream, &one_record(name, token)).await;
     matches!(outcomes[&0], EntryOutcome::Stored { .. })
 }
 
@@ -359,6 +361,11 @@ async fn what_a_token_has_permitted_holds_for_no_other_stream_or_token_and_ends_
     assert!(is_stored(&mut stream, FIRST, Some(&expiring)).await);
     tokio::time::sleep(Duration::from_secs(LIFE_S + 2)).await;
     assert!(!is_stored(&mut stream, FIRST, None).await);
+
+    // The handles of one stream mean nothing on another.
+    let mut other = peer.open().await;
+    send_run(&mut other, &one_record(FIRST, None)).await;
+    assert!(other.next().await.is_err(), "the connection is closed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -399,4 +406,73 @@ async fn a_run_stays_behind_a_lone_publish_to_the_same_shard() {
         }
     }
     brokers.wait_metric(0, "felix_forward_runs_total", ROUNDS as f64);
+}
+
+/// Each client QUIC stream keeps its order, although tokens differ and some publishes are too large to join a run.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn publishes_keep_their_order() {
+    const STREAMS: usize = 12;
+    const EACH: usize = 40;
+    let brokers = Brokers::start(2);
+    let client = Client::connect(&brokers, 0).await;
+    let mut streams = Vec::new();
+    for nth in 0..STREAMS {
+        let token = brokers.token_of(|claims| claims.sub = format!("client-{}", nth / 4));
+        streams.push(client.stream(&token).await);
+    }
+    for round in 0..EACH {
+        // The ingress sends runs only after the owner has confirmed that it supports them. Pause, so that this
+        // confirmation arrives while most publishes are still to be sent.
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        for (nth, stream) in streams.iter_mut().enumerate() {
+            let width = if round % 5 == 4 { 40_000 } else { 1 };
+            let record = format!("{nth} {round:<width$}");
+            stream.start_publish(SECOND, &[record]).await;
+        }
+    }
+    for stream in &mut streams {
+        for _ in 0..EACH {
+            let outcome = stream.answers.ack().await.outcome;
+            assert!(
+                matches!(outcome, PublishOutcome::Accepted { .. }),
+                "{outcome:?}"
+            );
+        }
+    }
+    let owner = Client::connect(&brokers, 1).await;
+    let token = brokers.token();
+    let mut events = owner.subscribe(&token, SECOND, StartAt::Earliest).await;
+    let mut next = [0; STREAMS];
+    for (_, record) in events.take(STREAMS * EACH).await {
+        let text = std::str::from_utf8(&record).expect("text");
+        let mut numbers = text
+            .split_whitespace()
+            .map(|it| it.parse().expect("a number"));
+        let nth: usize = numbers.next().expect("a stream");
+        assert_eq!(numbers.next(), Some(next[nth]), "stream {nth}");
+        next[nth] += 1;
+    }
+    brokers.wait_metric(0, "felix_forwards_shared_total", 1.0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_owner_that_refuses_the_kind_gets_each_publish_with_its_credential() {
+    let mut brokers = Brokers::prepare_with(2, |_| {});
+    brokers.start_node(0);
+    let mut owner = ScriptedOwner::start(&brokers, 1);
+    let client = Client::connect(&brokers, 0).await;
+    let mut stream = client.stream(&brokers.token()).await;
+    // Leave the forwards unanswered: once eight are in flight, the ingress asks whether the owner supports runs.
+    let mut requests = Vec::new();
+    for nth in 0..30 {
+        stream.start_publish(SECOND, &[format!("{nth}")]).await;
+        requests.push(owner.next().await);
+    }
+    for (offset, request) in (0..).zip(requests) {
+        assert!(request.publish.credential.is_some());
+        request.stored_at(offset).await;
+        let offset = Some(offset);
+        let outcome = stream.answers.ack().await.outcome;
+        assert_eq!(outcome, PublishOutcome::Accepted { offset });
+    }
 }

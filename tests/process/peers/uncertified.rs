@@ -11,7 +11,7 @@ use felix_uring::wire::internal::{
 use felix_uring_machines::group::names;
 use felix_uring_machines::outcome::PeerCode;
 use felix_uring_protocol::wire::internal::{
-    BackupOp, BackupRequest, Extension, FetchForm, FetchRequest, LogBatch, MultiRecordsWriter,
+    BackupOp, BackupRequest, FetchForm, FetchRequest, LogBatch, MultiRecordsWriter,
 };
 use quinn::crypto::rustls::QuicClientConfig;
 
@@ -42,6 +42,7 @@ fn requests() -> Vec<(String, Bytes)> {
         shard: shard(FIRST, 2),
         base_offset: Offset(9),
     };
+    let fetch = |form| Message::Fetch(FetchRequest::new(ID, shard(FIRST, 1), LOG, form, 0..1));
     let messages = [
         Message::Records(records()),
         Message::Bootstrap(bootstrap.clone()),
@@ -51,12 +52,9 @@ fn requests() -> Vec<(String, Bytes)> {
             log: LOG,
             base_offset: Offset(9),
         }),
-    ];
-    let fetch = |form| Extension::Fetch(FetchRequest::new(ID, shard(FIRST, 1), LOG, form, 0..1));
-    let extensions = [
         fetch(FetchForm::Records),
         fetch(FetchForm::Digest),
-        Extension::Backup(BackupRequest {
+        Message::Backup(BackupRequest {
             correlation: ID,
             shard: shard(FIRST, 1),
             log: LOG,
@@ -65,29 +63,26 @@ fn requests() -> Vec<(String, Bytes)> {
             argument: 1,
             data: Bytes::new(),
         }),
-        Extension::Fence {
+        Message::Fence {
             correlation: ID,
             shard: shard(FIRST, 2),
             log: LOG,
         },
-        Extension::Status {
+        Message::Status {
             correlation: ID,
             shard: shard(FIRST, 2),
             log: LOG,
             confirm: true,
         },
-        Extension::Trim(bootstrap),
-        Extension::GroupNames {
+        Message::Trim(bootstrap),
+        Message::GroupNames {
             correlation: ID,
             names: names::encode(&names::GroupNames::new()),
         },
     ];
-    let messages = messages.map(|message| (format!("{message:?}"), frame(&message)));
-    let extensions = extensions.map(|extension| {
-        let frame = extension.parts().unwrap().concat();
-        (format!("{extension:?}"), frame.into())
-    });
-    extensions.into_iter().chain(messages).collect()
+    messages
+        .map(|message| (format!("{message:?}"), frame(&message)))
+        .into()
 }
 
 /// Greets with the broker's own name, which the catalog lists as a replica of every shard.
@@ -141,7 +136,7 @@ async fn a_broker_without_peer_certificates_serves_forwards_and_no_log() {
         payloads: batch.payloads,
     });
     stream.send(shared.finish(ID)).await;
-    let Extension::MultiRecordsOk(_, answers) = stream.extension().await else {
+    let Message::MultiRecordsOk(_, answers) = stream.message().await else {
         panic!("another kind of answer");
     };
     assert_eq!(answers[0].refusal, Some(PeerCode::Unauthorized));

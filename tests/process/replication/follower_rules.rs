@@ -2,7 +2,7 @@
 
 use felix_uring::wire::internal::ErrorCode::{LogConflict, Malformed};
 use felix_uring::wire::internal::{Message, ReplicaLog, encode};
-use felix_uring_protocol::wire::internal::{BatchAnswer, Extension, LogBatch, MultiRecordsWriter};
+use felix_uring_protocol::wire::internal::{BatchAnswer, LogBatch, MultiRecordsWriter};
 
 use super::scripted_leader::{GENERATION as G, Site, ask, bootstrap, outcome, rebuild, records};
 use crate::support::dialler::raw_frame;
@@ -126,7 +126,7 @@ async fn a_batch_of_a_shared_frame_is_stored_only_with_its_checksum() {
             payloads: batch.payloads,
         });
         shared.send(frame.finish(batch.correlation)).await;
-        let Extension::MultiRecordsOk(_, answers) = shared.extension().await else {
+        let Message::MultiRecordsOk(_, answers) = shared.message().await else {
             panic!("another kind of answer");
         };
         assert_eq!(

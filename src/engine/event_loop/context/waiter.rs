@@ -199,8 +199,6 @@ pub(crate) struct PeerRequest {
     pub origin: (ConnId, StreamId),
     pub kind: Kind,
     pub correlation: CorrelationId,
-    /// It came as kind 34, and is answered with a version.
-    pub is_conditional: bool,
     pub replication_bytes: usize,
     /// Whose forward it is.
     pub tenant: Tenant,

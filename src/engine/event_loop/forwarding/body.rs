@@ -11,8 +11,8 @@ use felix_uring_machines::outcome::{ForwardKind, Target};
 use felix_uring_protocol::ids::{CorrelationId, ShardId};
 use felix_uring_protocol::limits::MAX_STR_BYTES;
 use felix_uring_protocol::wire::internal::{
-    AckMode, CacheOp, Credential, EncodeError, Extension, Message, Payloads, ShardRef, Text,
-    encode_into, forward_publish_parts_in,
+    AckMode, CacheOp, Credential, EncodeError, Message, Payloads, ShardRef, Text, encode_into,
+    forward_publish_parts_in,
 };
 
 use crate::event_loop::context::{ClientBatch, ClientCache};
@@ -60,7 +60,7 @@ impl ForwardBody {
         }
     }
 
-    /// Whether it travels as kind 34, which has no older layout.
+    /// Whether it travels as kind 34, which has no form without a credential.
     pub(super) fn is_versioned(&self) -> bool {
         matches!(&self.work, ForwardWork::Cache(request, _) if request.is_versioned())
     }
@@ -130,7 +130,8 @@ impl ForwardBody {
                 };
                 if request.is_versioned() {
                     op.credential = Some(self.sender.credential.clone());
-                    return Extension::ConditionalOp(op, request.condition()).parts_in(scratch);
+                    return Message::ConditionalOp(Box::new(op), request.condition())
+                        .parts_in(scratch);
                 }
                 encode_into(&Message::CacheOp(op), scratch)?;
                 Ok([scratch.split().freeze(), Bytes::new(), Bytes::new()])

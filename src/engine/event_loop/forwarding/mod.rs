@@ -286,7 +286,6 @@ impl Forwards {
             stream,
             correlation,
             kind,
-            ..
         } = placed;
         if let Some(chain) = *chain {
             self.orders.note_slot(chain, stream);

@@ -30,13 +30,13 @@ use super::{ForwardBody, ForwardWork, Forwards, Sender};
 use crate::event_loop::context::{ClientBatch, Context, FULL_RUN_BYTES, StoredBatch, push_growing};
 use crate::event_loop::host::Host;
 use crate::event_loop::internal_fault::internal_fault;
-use crate::event_loop::links::{LinkId, LinkPlace, Links, OutgoingRun, RunKind};
+use crate::event_loop::links::{LinkId, LinkPlace, Links, OutgoingRun};
 use crate::event_loop::replication::Leader;
 use crate::metrics::FrameFault;
 
 /// A larger batch gains too little to be worth a copy, and travels alone.
 pub(super) const MAX_ENTRY_BYTES: usize = 32 << 10;
-/// Bounds the search for a batch's run when many tenants, or many clients of an older owner, write at once.
+/// Bounds the search for a batch's run when many tenants write at once.
 const MAX_OPEN_RUNS: usize = 32;
 
 /// A client's batch that has to be forwarded.
@@ -82,7 +82,6 @@ pub(super) struct OpenRuns {
 struct OpenRun {
     owner: NodeIdx,
     link: LinkId,
-    kind: RunKind,
     stream: StreamSlot,
     tenant: Tenant,
     bytes: usize,
@@ -123,13 +122,13 @@ impl OpenRuns {
         cx: &Context<impl Host>,
         links: &Links,
         publish: &ForwardedBatch<'_>,
-    ) -> Option<(LinkId, RunKind)> {
+    ) -> Option<LinkId> {
         if publish.payloads.as_wire().len() > MAX_ENTRY_BYTES {
             return None;
         }
         let owner = publish.route.leader;
         match self.runs.iter().find(|run| run.owner == owner) {
-            Some(run) => Some((run.link, run.kind)),
+            Some(run) => Some(run.link),
             None => links.link_for_runs(cx.node_id(owner)),
         }
     }
@@ -139,21 +138,19 @@ impl OpenRuns {
     fn run_for(
         &mut self,
         publish: &ForwardedBatch<'_>,
-        (link, kind): (LinkId, RunKind),
+        link: LinkId,
         stream: StreamSlot,
     ) -> &mut OpenRun {
         let takes_it = |run: &OpenRun| {
             run.link == link
                 && run.stream == stream
                 && run.tenant == publish.tenant
-                && (kind == RunKind::Shared || run.ends_with(publish.sender))
                 && !run.is_full()
         };
         let index = self.runs.iter().position(takes_it).unwrap_or_else(|| {
             self.runs.push(OpenRun {
                 owner: publish.route.leader,
                 link,
-                kind,
                 stream,
                 tenant: publish.tenant,
                 bytes: 0,
@@ -331,7 +328,6 @@ impl Forwards {
             let senders = content.senders.iter();
             let outgoing = OutgoingRun {
                 token: self.runs.next_token(),
-                kind: run.kind,
                 stream: run.stream,
                 tenant: &content.sender_of(0).grant.tenant,
                 senders: senders.map(|(first_id, sender)| (*first_id, &sender.credential)),

@@ -15,7 +15,7 @@ use felix_uring_machines::peer::REPLICATION_SLOT;
 use felix_uring_machines::replication::types::logs_of;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId};
-use felix_uring_protocol::wire::internal::{Extension, ShardRef};
+use felix_uring_protocol::wire::internal::{Message, ShardRef};
 
 use super::{Links, Requester};
 use crate::event_loop::context::{Context, Slots};
@@ -45,7 +45,7 @@ impl Fences {
         let round = self.rounds.get(id)?;
         let shard = round.name.shard(round.confirmed_from - 1);
         let shard = ShardRef::of(&shard, round.generation).ok()?;
-        let fence = Extension::Fence {
+        let fence = Message::Fence {
             correlation,
             shard,
             log: logs_of(round.name.kind)[0],

@@ -9,7 +9,7 @@ use felix_uring_machines::outcome::{PeerCode, SendResult};
 use felix_uring_machines::peer::REPLICATION_SLOT;
 use felix_uring_machines::replication::leader::Answered;
 use felix_uring_protocol::ids::{CorrelationId, NodeId};
-use felix_uring_protocol::wire::internal::{Extension, ExtensionKind, FetchAnswer, FetchRequest};
+use felix_uring_protocol::wire::internal::{FetchAnswer, FetchRequest, Message};
 
 use super::{Links, Requester, own_request};
 use crate::event_loop::context::{Context, Slots};
@@ -20,7 +20,7 @@ const REQUEST_BYTES: u32 = 256;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NoAnswer {
-    /// The peer runs an older release.
+    /// The peer is a foreign one, which lacks the kind.
     Unsupported,
     Failed,
 }
@@ -44,7 +44,7 @@ pub(super) struct Fetches {
 impl Fetches {
     pub(super) fn encode(&self, id: u64, correlation: CorrelationId) -> Option<[Bytes; 3]> {
         let request = self.in_flight.get(id)?.1.clone();
-        Extension::Fetch(FetchRequest {
+        Message::Fetch(FetchRequest {
             correlation,
             ..request
         })
@@ -54,12 +54,7 @@ impl Fetches {
 
     pub(super) fn handle_answer(&mut self, id: u64, result: SendResult<PeerReply>) {
         let result = match result {
-            SendResult::Ok(PeerReply::Cached(Some(body))) => {
-                match Extension::decode(ExtensionKind::FetchOk, body) {
-                    Ok(Extension::FetchOk(_, answer)) => Ok(answer),
-                    _ => Err(NoAnswer::Failed),
-                }
-            }
+            SendResult::Ok(PeerReply::Fetched(answer)) => Ok(*answer),
             other => match Answered::of(&other).code() {
                 Some(PeerCode::UnsupportedKind | PeerCode::Malformed) => Err(NoAnswer::Unsupported),
                 _ => Err(NoAnswer::Failed),

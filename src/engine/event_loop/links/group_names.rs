@@ -7,7 +7,7 @@ use bytes::Bytes;
 use felix_uring_machines::group::names;
 use felix_uring_machines::peer::StreamSlot;
 use felix_uring_protocol::ids::{CorrelationId, NodeId};
-use felix_uring_protocol::wire::internal::Extension;
+use felix_uring_protocol::wire::internal::Message;
 
 use super::{Links, Requester, own_request};
 use crate::event_loop::context::Context;
@@ -65,7 +65,7 @@ impl Links {
 impl Sender {
     pub(super) fn encode(&self, correlation: CorrelationId) -> Option<[Bytes; 3]> {
         let names = self.encoded.clone();
-        Extension::GroupNames { correlation, names }.parts().ok()
+        Message::GroupNames { correlation, names }.parts().ok()
     }
 
     /// Whatever the answer is, the next period sends the list again.

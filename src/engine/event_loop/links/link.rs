@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use felix_uring_machines::convert::{BadAnswer, PeerReply, decode_answer};
+use felix_uring_machines::convert::{PeerReply, answer_of};
 use felix_uring_machines::handshake::CloseCause;
 use felix_uring_machines::outcome::{Appended, SendResult};
 use felix_uring_machines::peer::{
@@ -12,8 +12,8 @@ use felix_uring_machines::peer::{
 };
 use felix_uring_protocol::ids::{CorrelationId, NodeId};
 use felix_uring_protocol::wire::internal::{
-    CredentialHandles, Extension, ExtensionKind, Frame, FrameReader, Hello, Message, RunAnswer,
-    Text, encode,
+    AnswerFault, CredentialHandles, FrameReader, Hello, Message, RunAnswer, Text, encode,
+    on_answer_event,
 };
 
 use super::Requester;
@@ -70,7 +70,6 @@ pub(super) struct Connection {
     is_open: bool,
     streams: [Option<(StreamId, FrameReader)>; ALL_STREAMS],
     pub runs: Support,
-    pub shared_runs: Support,
     pub multi_records: Support,
     /// The peer is about to close the connection, so it gets no further forwards.
     pub is_peer_stopping: bool,
@@ -160,7 +159,6 @@ impl Link {
             is_open: false,
             streams: Default::default(),
             runs: Support::Unknown,
-            shared_runs: Support::Unknown,
             multi_records: Support::Unknown,
             is_peer_stopping: false,
             handles: Default::default(),
@@ -240,13 +238,13 @@ impl Link {
         let mut is_broken = !matches!(end, ReadEnd::Limit | ReadEnd::Blocked);
         let (machine, refused) = (&mut self.machine, &cx.metrics.frames_refused);
         let late = machine.late_answers();
-        while let Some(frame) = reader.next_frame() {
-            let answer = match frame {
-                Frame::Extension {
-                    kind: ExtensionKind::RunAnswer,
-                    body,
-                } => take_run_answer(machine, body, run_answers),
-                frame => decode_answer(frame).map(Some).map_err(AnswerFault::from),
+        for event in reader {
+            let answer = match on_answer_event(event) {
+                Ok(Message::RunAnswer(answer)) => take_run_answer(machine, answer, run_answers),
+                message => message
+                    .and_then(answer_of)
+                    .map(Some)
+                    .map_err(BadAnswer::from),
             };
             match answer {
                 Ok(Some((id, answer))) => machine.on_answer(conn.epoch, cx.mono, id, answer),
@@ -313,9 +311,9 @@ impl Link {
 
 /// Why a frame closes its link.
 #[derive(Debug, thiserror::Error)]
-enum AnswerFault {
+enum BadAnswer {
     #[error(transparent)]
-    Unreadable(#[from] BadAnswer),
+    Unreadable(#[from] AnswerFault),
     #[error("a request that is no run got the answer of a run")]
     NoRun,
 }
@@ -323,22 +321,16 @@ enum AnswerFault {
 /// Queues the answer for its run. Returns what ends the run at the machine, which knows only of last answers.
 fn take_run_answer(
     machine: &PeerLink<Requester, PeerReply>,
-    body: Bytes,
+    answer: RunAnswer,
     run_answers: &mut VecDeque<(u64, RunAnswer)>,
-) -> Result<Option<(CorrelationId, Answer<PeerReply>)>, AnswerFault> {
-    let kind = ExtensionKind::RunAnswer;
-    let answer = match Extension::decode(kind, body) {
-        Ok(Extension::RunAnswer(answer)) => answer,
-        Ok(_) => return Err(BadAnswer::Request(kind).into()),
-        Err(error) => return Err(BadAnswer::Unreadable(kind, error).into()),
-    };
+) -> Result<Option<(CorrelationId, Answer<PeerReply>)>, BadAnswer> {
     let end = Answer::PublishOk(PeerReply::Appended(Appended::NOTHING));
     let end = answer.is_last.then_some((answer.correlation, end));
     match machine.token_of(answer.correlation) {
         Some(Requester::Run(run)) => run_answers.push_back((run, answer)),
         // The machine counts the late answer to a run that has timed out.
-        Some(Requester::RunProbe(..)) | None => {}
-        Some(_) => return Err(AnswerFault::NoRun),
+        Some(Requester::RunProbe(_)) | None => {}
+        Some(_) => return Err(BadAnswer::NoRun),
     }
     Ok(end)
 }

@@ -27,18 +27,18 @@ use felix_uring_machines::peer::{
     ConnectionEpoch, LinkAction, LinkPhase, LinkReport, Placed, Request, StreamSlot,
 };
 use felix_uring_protocol::ids::{CorrelationId, NodeId};
-use felix_uring_protocol::wire::internal::{Extension, RunAnswer};
+use felix_uring_protocol::wire::internal::{Message, RunAnswer};
 
 use super::context::{Context, Slots};
 use super::host::Host;
-use super::replication::{Leader, LinkState, Outgoing, batch_answers};
+use super::replication::{Leader, LinkState, Outgoing};
 use crate::shared::PeerSnapshot;
 use crate::transport::{CloseReason, ConnId, StreamId};
 use link::{Link, PROBE_BYTES, Support};
 
 pub(super) use fetches::{FetchResult, Fetcher, NoAnswer};
 pub(super) use places::LinkPlace;
-pub(super) use runs::{OutgoingRun, RunKind};
+pub(super) use runs::OutgoingRun;
 
 /// How long replication leaves a link alone that is being closed.
 const DRAINING_RETRY: Duration = Duration::from_millis(200);
@@ -55,7 +55,7 @@ pub(super) enum Requester {
     GroupNames,
     Fence(u64),
     Fetch(u64),
-    RunProbe(RunKind, ConnectionEpoch),
+    RunProbe(ConnectionEpoch),
     MultiRecordsProbe(ConnectionEpoch),
     /// Sent by the link itself, behind overdue requests. Any answer serves, so the peer need not know its kind.
     Marker,
@@ -66,7 +66,7 @@ impl Requester {
     fn is_extension(self) -> bool {
         matches!(
             self,
-            Self::VersionedForward(_) | Self::Run(_) | Self::RunProbe(..)
+            Self::VersionedForward(_) | Self::Run(_) | Self::RunProbe(_)
         )
     }
 }
@@ -118,7 +118,7 @@ fn own_request(token: Requester, bytes: u32, slot: StreamSlot) -> Request<Reques
 
 /// A frame of no batches, which a peer answers without its disk.
 fn no_batches(correlation: CorrelationId) -> Option<[Bytes; 3]> {
-    let frame = Extension::MultiRecords(correlation, Vec::new());
+    let frame = Message::MultiRecords(correlation, Vec::new());
     frame.parts().ok()
 }
 
@@ -269,9 +269,7 @@ impl Links {
         else {
             return;
         };
-        if conn.multi_records == Support::Unknown
-            && machine.in_flight() > cx.limits.multi_publish_from
-        {
+        if conn.multi_records == Support::Unknown && machine.in_flight() > cx.limits.probe_from {
             conn.multi_records = Support::Asked;
             let probe = Requester::MultiRecordsProbe(conn.epoch);
             self.request(cx, id, own_request(probe, PROBE_BYTES, slot));
@@ -322,10 +320,14 @@ impl Links {
                     correlation,
                     kind,
                 }) => {
-                    let survey = |known| Extension::Survey { correlation, known }.parts().ok();
+                    let survey = |known| Message::Survey { correlation, known }.parts().ok();
                     let frame = match token {
                         Requester::Forward(token) | Requester::VersionedForward(token) => {
-                            let placed = Placed::new(stream, correlation, kind);
+                            let placed = Placed {
+                                stream,
+                                correlation,
+                                kind,
+                            };
                             return Some((token, ForwardEvent::Transmit(id, placed)));
                         }
                         Requester::Leader(token) => leader.encode(cx, token, correlation),
@@ -337,7 +339,7 @@ impl Links {
                         Requester::GroupNames => self.group_names.encode(correlation),
                         // A run is never queued; see `send_run`.
                         Requester::Run(_) => None,
-                        Requester::RunProbe(kind, _) => kind.probe(correlation).parts().ok(),
+                        Requester::RunProbe(_) => Message::SharedRunProbe(correlation).parts().ok(),
                         Requester::MultiRecordsProbe(_) => no_batches(correlation),
                         Requester::Marker => {
                             link.report_overdue(cx);
@@ -365,15 +367,16 @@ impl Links {
                     Requester::Usage => self.usage.handle_answer(cx, link.machine.peer(), result),
                     Requester::GroupNames => self.group_names.handle_answer(link.machine.peer()),
                     Requester::Run(token) => return Some((token, ForwardEvent::RunEnded(result))),
-                    Requester::RunProbe(kind, epoch) => {
+                    Requester::RunProbe(epoch) => {
                         if let Some(conn) = link.conn.as_mut().filter(|conn| conn.epoch == epoch) {
                             let is_understood = matches!(result, SendResult::Ok(_));
-                            *conn.support_of(kind) = Support::after_probe(&result, is_understood);
+                            conn.runs = Support::after_probe(&result, is_understood);
                         }
                     }
                     Requester::MultiRecordsProbe(epoch) => {
                         if let Some(conn) = link.conn.as_mut().filter(|conn| conn.epoch == epoch) {
-                            let is_understood = batch_answers(&result).is_some();
+                            let is_understood =
+                                matches!(result, SendResult::Ok(PeerReply::Batches(_)));
                             conn.multi_records = Support::after_probe(&result, is_understood);
                         }
                     }

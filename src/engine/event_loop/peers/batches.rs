@@ -14,7 +14,7 @@ use felix_uring_machines::replication::types::kind_of;
 use felix_uring_machines::shares::Tenant;
 use felix_uring_protocol::ids::CorrelationId;
 use felix_uring_protocol::wire::internal::{
-    BatchAnswer, BatchInFrame, Extension, Kind, ShardRef, Text,
+    BatchAnswer, BatchInFrame, Kind, Message, ShardRef, Text,
 };
 
 use super::Peers;
@@ -53,7 +53,7 @@ impl SharedFrame {
             for code in answers.iter().filter_map(|it| it.refusal) {
                 stream.cx.metrics.peer_requests_refused.inc(peer_code(code));
             }
-            stream.answer_with_data(id, &Extension::MultiRecordsOk(id, answers));
+            stream.answer_with_data(Kind::MultiRecords, &Message::MultiRecordsOk(id, answers));
         }
     }
 }
@@ -85,7 +85,7 @@ impl<H: Host> PeerStream<'_, H> {
         let batches = match BatchInFrame::read_all(body.clone()) {
             Ok(batches) => batches,
             Err(error) => {
-                return self.refuse_unreadable(Kind::ReplicateRecords, correlation, error);
+                return self.refuse_unreadable(Kind::MultiRecords, correlation, error);
             }
         };
         let mut frame = SharedFrame {

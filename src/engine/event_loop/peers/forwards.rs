@@ -14,10 +14,10 @@ use felix_uring_machines::outcome::{PeerCode, Target};
 use felix_uring_machines::ownership::{CredentialVerdict, ForwardAdmission, Load, admit_forward};
 use felix_uring_protocol::ids::{CorrelationId, Generation, ShardKind};
 use felix_uring_protocol::wire::internal::{
-    CacheOp, Credential, ForwardPublish, Kind, Message, MultiPublish, NotLeader, Text,
+    CacheOp, Credential, ForwardPublish, Message, NotLeader, Text,
 };
 
-use super::requests::{RequestId, find_route, find_stream, names};
+use super::requests::{RequestId, find_route, names};
 use super::stream::{PeerRefusal, PeerStream};
 use crate::event_loop::context::{Failure, Publishers, Request, Work};
 use crate::event_loop::host::Host;
@@ -184,7 +184,7 @@ impl<H: Host> PeerStream<'_, H> {
         leader: &Leader,
         id: RequestId,
         request: Result<CacheRequest, CacheFailure>,
-        op: CacheOp,
+        op: &CacheOp,
     ) {
         let routes = Arc::clone(&self.cx.routes);
         let route = find_route(&routes, ShardKind::Cache, &op.shard);
@@ -201,37 +201,6 @@ impl<H: Host> PeerStream<'_, H> {
         let room = usize::try_from(op.ttl_ms).ok().filter(|bytes| *bytes > 0);
         let work = |_| Ok(Work::Cache(request?, room.unwrap_or(usize::MAX)));
         self.submit_forward(id, judged, &presented, work);
-    }
-
-    /// Serves the publishes of kinds 0x4611 and 0x4614, which earlier releases send, as long as the stream may be read.
-    pub(super) fn serve_multi_publish(&mut self, leader: &Leader, frame: &mut MultiPublish) {
-        let kind = Kind::AuthorizedForwardPublish;
-        let routes = Arc::clone(&self.cx.routes);
-        let names @ [tenant, ..] = frame.names.each_ref().map(Text::as_str);
-        let stream = find_stream(&routes, ShardKind::Stream, names);
-        let mut presented = Presented::new(Some(&frame.credential), tenant);
-        let mut allows = may_publish(names);
-        while !self.is_full() {
-            let Some(publish) = frame.publishes.pop_front() else {
-                return;
-            };
-            self.count_requests(kind, 1);
-            let route = stream.map(|stream| stream?.shards.get(publish.shard as usize));
-            let judged = self.judge(
-                leader,
-                route,
-                publish.generation,
-                &mut presented,
-                &mut allows,
-            );
-            let work = |grant| Ok(Work::Append(publish.payloads, Publishers::One(grant)));
-            self.submit_forward(
-                RequestId::new(kind, publish.correlation),
-                judged,
-                &presented,
-                work,
-            );
-        }
     }
 
     /// Sends a forward to its shard's core, or answers why not.

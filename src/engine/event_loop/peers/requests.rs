@@ -18,9 +18,8 @@ use felix_uring_machines::stream::is_valid_commit;
 use felix_uring_protocol::ids::{CorrelationId, Offset, ShardKind};
 use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::wire::internal::{
-    BodyError, CacheOk, ConditionalOk, Extension, ExtensionKind, Kind, Message, Payloads,
-    RecordRole, ReplicaLog, ShardRef, Text, correlation_of, publish_ok_frame, refusal,
-    replicate_ok_frame,
+    BodyError, CacheOk, ConditionalOk, Family, Kind, Message, Payloads, RecordRole, ReplicaLog,
+    ShardRef, Text, publish_ok_frame, refusal, replicate_ok_frame,
 };
 
 use super::runs::Answered;
@@ -34,115 +33,53 @@ use crate::metrics::{FrameFault, InternalKind};
 /// What an answer has to know of its request.
 #[derive(Clone, Copy)]
 pub(super) struct RequestId {
-    /// The kind that it is refused like.
     pub kind: Kind,
     pub correlation: CorrelationId,
-    /// It is a conditional cache operation, which is answered with a version.
-    is_conditional: bool,
 }
 
 impl RequestId {
     pub(super) fn new(kind: Kind, correlation: CorrelationId) -> Self {
-        Self {
-            kind,
-            correlation,
-            is_conditional: false,
-        }
+        Self { kind, correlation }
     }
 }
 
 impl<H: Host> PeerStream<'_, H> {
     pub(super) fn handle_request(&mut self, leader: &Leader, message: Message) {
         let kind = message.kind();
-        self.count_requests(kind, 1);
+        let id = message.correlation();
         match message {
             Message::ForwardPublish(m) => {
-                self.serve_publish(leader, RequestId::new(kind, m.correlation), m)
+                self.count_requests(kind, 1);
+                self.serve_publish(leader, RequestId::new(kind, id), m)
             }
             Message::CacheOp(m) => {
-                let id = RequestId::new(kind, m.correlation);
-                self.serve_cache_op(leader, id, CacheRequest::of_forward(&m), m)
-            }
-            Message::Records(m) => self.replicate(RequestFrame::of_records(m, None)),
-            Message::Bootstrap(m) => self.replicate(RequestFrame::of_bootstrap(m)),
-            Message::Rebuild(m) => self.replicate(RequestFrame::of_rebuild(m)),
-            // The handshake delivers neither greetings nor answers.
-            _ => self.close_for_fault("a greeting or an answer was taken for a request"),
-        }
-    }
-
-    /// A request of a kind above 24.
-    pub(super) fn handle_extension(
-        &mut self,
-        leader: &Leader,
-        kind: ExtensionKind,
-        body: bytes::Bytes,
-    ) {
-        let id = correlation_of(&body).unwrap_or_default();
-        if kind == ExtensionKind::MultiRecords {
-            return self.replicate_all(id, body);
-        }
-        let extension = Extension::decode(kind, body);
-        let kind = kind.base();
-        let error = match extension {
-            Ok(Extension::ConditionalOp(m, condition)) => {
                 self.count_requests(kind, 1);
+                let request = CacheRequest::of_forward(&m);
+                self.serve_cache_op(leader, RequestId::new(kind, id), request, &m)
+            }
+            Message::ConditionalOp(m, condition) => {
+                self.count_requests(Kind::AuthorizedForwardCacheOp, 1);
                 let request = CacheRequest::of_conditional(&m, condition);
-                let id = RequestId {
-                    is_conditional: true,
-                    ..RequestId::new(kind, m.correlation)
-                };
-                return self.serve_cache_op(leader, id, request, m);
+                self.serve_cache_op(leader, RequestId::new(kind, id), request, &m)
             }
-            Ok(Extension::Survey { correlation, known }) => {
-                let agreed = &self.cx.agreed;
-                let report = agreed.latest.report(agreed.now, self.cx.wall_us);
-                let mut report = Vec::from(report.encode(known));
-                let usage = self.cx.state.usage.ledger().report();
-                felix_uring_machines::quota::encode_report(&usage, &mut report);
-                let report = report.into();
-                let answer = Extension::SurveyOk {
-                    correlation,
-                    report,
-                };
-                return self.answer_extension(&answer);
-            }
-            Ok(Extension::GroupNames { correlation, names }) => {
-                return self.take_group_names(correlation, &names);
-            }
-            Ok(Extension::Directory {
-                correlation,
+            Message::SharedRun(run) => self.serve_run(leader, run),
+            Message::SharedRunProbe(_) => self.answer_run(id, Vec::new(), Answered::Wholly),
+            Message::Survey { known, .. } => self.answer_survey(id, known),
+            Message::GroupNames { names, .. } => self.take_group_names(id, &names),
+            Message::Directory {
                 storage,
                 is_accepted,
-            }) => return self.take_directory(correlation, Id(storage), is_accepted),
-            Ok(Extension::MultiPublishProbe(id) | Extension::HandlePublishProbe(id)) => {
-                return self.send(&publish_ok_frame(id, Offset(1), Offset(0)));
-            }
-            Ok(Extension::MultiPublish(frame)) => return self.state.unserved.push_back(frame),
-            Ok(Extension::HandlePublish(frame)) => {
-                return match self.state.credentials.resolve(frame) {
-                    Ok(frames) => self.state.unserved = frames,
-                    Err(fault) => self.close_for_unreadable(fault.reason()),
-                };
-            }
-            Ok(Extension::Run(run)) => return self.serve_run(leader, run.into()),
-            Ok(Extension::SharedRun(run)) => return self.serve_run(leader, run),
-            Ok(Extension::RunProbe(id) | Extension::SharedRunProbe(id)) => {
-                return self.answer_run(id, Vec::new(), Answered::Wholly);
-            }
-            // A refusal would answer only the first of its publishes, and the frame may have carried a credential.
-            Err(_) if kind == Kind::AuthorizedForwardPublish => {
-                return self.close_for_unreadable("a frame of several publishes cannot be read");
-            }
-            Ok(Extension::Fence { shard, log, .. }) => {
-                return match self.check_certified() {
-                    Ok(()) => self.submit_unrouted(id, &shard, log, Work::Fence, 0),
-                    Err(refusal) => self.refuse(kind, id, refusal),
-                };
-            }
-            Ok(Extension::Backup(request)) => return self.backup(request),
-            Ok(Extension::Fetch(request)) => return self.fetch(request),
-            Ok(Extension::Records(m))
+                ..
+            } => self.take_directory(id, Id(storage), is_accepted),
+            Message::Fence { shard, log, .. } => match self.check_certified() {
+                Ok(()) => {
+                    self.submit_unrouted(RequestId::new(kind, id), &shard, log, Work::Fence, 0)
+                }
+                Err(refusal) => self.refuse(kind, id, refusal),
+            },
+            Message::Backup(request) => self.backup(request),
+            Message::Fetch(request) => self.fetch(request),
+            Message::MarkedRecords(m)
                 if is_foreign(m.records.log, &m.records.payloads, m.records.checksum) =>
             {
                 self.cx
@@ -150,29 +87,36 @@ impl<H: Host> PeerStream<'_, H> {
                     .frames_refused
                     .inc(FrameFault::PeerUnknownKind);
                 let detail = "records of this kind cannot be stored here";
-                return self.refuse_any_kind(id, (PeerCode::UnsupportedKind, detail));
+                self.refuse_any_kind(id, (PeerCode::UnsupportedKind, detail))
             }
-            Ok(extension) => match RequestFrame::of_extension(extension) {
-                Some(frame) => {
-                    self.count_requests(Kind::records(frame.log), 1);
-                    return self.replicate(frame);
-                }
-                // The handshake delivers no answers.
-                None => return self.close_for_fault("an answer was taken for a request"),
+            message => match RequestFrame::of(message) {
+                Some(frame) => self.replicate(kind, frame),
+                // The handshake delivers neither greetings nor answers.
+                None => self.close_for_fault("a greeting or an answer was taken for a request"),
             },
-            Err(error) => error,
-        };
-        self.refuse_unreadable(kind, id, error);
+        }
+    }
+
+    fn answer_survey(&mut self, correlation: CorrelationId, known: u64) {
+        let agreed = &self.cx.agreed;
+        let report = agreed.latest.report(agreed.now, self.cx.wall_us);
+        let mut report = Vec::from(report.encode(known));
+        let usage = self.cx.state.usage.ledger().report();
+        felix_uring_machines::quota::encode_report(&usage, &mut report);
+        self.answer(&Message::SurveyOk {
+            correlation,
+            report: report.into(),
+        });
     }
 
     fn take_group_names(&mut self, id: CorrelationId, names: &[u8]) {
         // A trim stores a position for each group that is named here.
         if let Err(refusal) = self.check_certified() {
-            return self.refuse(Kind::ReplicateRecords, id, refusal);
+            return self.refuse(Kind::GroupNames, id, refusal);
         }
         let Some(names) = felix_uring_machines::group::names::decode(names) else {
             let refusal = (PeerCode::Malformed, "the names of the groups do not decode");
-            return self.refuse(Kind::ReplicateRecords, id, refusal);
+            return self.refuse(Kind::GroupNames, id, refusal);
         };
         if self.cx.routes.node_by_id(&self.conn.peer_name()).is_some() {
             self.cx.state.groups.note_names(&names, self.cx.now);
@@ -187,7 +131,7 @@ impl<H: Host> PeerStream<'_, H> {
                 PeerCode::Unauthorized,
                 "the sender is not in this broker's catalog",
             );
-            return self.refuse(Kind::ReplicateRecords, id, refusal);
+            return self.refuse(Kind::Directory, id, refusal);
         }
         let is_known = self
             .cx
@@ -201,7 +145,7 @@ impl<H: Host> PeerStream<'_, H> {
                 PeerCode::LogConflict,
                 "the sender had another data directory",
             );
-            self.refuse(Kind::ReplicateRecords, id, refusal);
+            self.refuse(Kind::Directory, id, refusal);
         }
     }
 
@@ -261,8 +205,15 @@ impl<H: Host> PeerStream<'_, H> {
         Ok(())
     }
 
-    fn replicate(&mut self, frame: RequestFrame) {
-        let (kind, id) = (Kind::ReplicateRecords, frame.correlation);
+    fn replicate(&mut self, kind: Kind, frame: RequestFrame) {
+        // The metric has no labels for the optional kinds, so they count as records of their log.
+        let counted = if kind.is_optional() {
+            Kind::records(frame.log)
+        } else {
+            kind
+        };
+        self.count_requests(counted, 1);
+        let id = frame.correlation;
         let bytes = frame.body.wire_bytes();
         if let Err(refusal) = self.admit_to_log(bytes) {
             return self.refuse(kind, id, refusal);
@@ -305,11 +256,7 @@ impl<H: Host> PeerStream<'_, H> {
         request: Request,
         replication_bytes: usize,
     ) {
-        let RequestId {
-            kind,
-            correlation,
-            is_conditional,
-        } = id;
+        let RequestId { kind, correlation } = id;
         let tenant = match request.work {
             Work::Replicate { .. } | Work::Fence | Work::Backup(_) | Work::Fetch(_) => Tenant::NONE,
             _ => self.cx.tenant(&request.shard.tenant),
@@ -326,7 +273,6 @@ impl<H: Host> PeerStream<'_, H> {
             origin: self.id,
             kind,
             correlation,
-            is_conditional,
             replication_bytes,
             tenant,
             read_at: self.cx.mono,
@@ -347,7 +293,7 @@ impl<H: Host> PeerStream<'_, H> {
             Ok(Response::Appended(at)) => {
                 self.send(&publish_ok_frame(correlation, at.first, at.last));
             }
-            Ok(Response::Cache(reply)) if request.is_conditional => {
+            Ok(Response::Cache(reply)) if kind == Kind::ConditionalOp => {
                 let (applied, version) = match &reply {
                     CacheReply::Versioned(it) => (it.applied, it.version),
                     _ => (true, None),
@@ -358,7 +304,7 @@ impl<H: Host> PeerStream<'_, H> {
                     version,
                     value: reply.to_wire(),
                 };
-                self.answer_extension(&Extension::ConditionalOk(ok));
+                self.answer(&Message::ConditionalOk(ok));
             }
             Ok(Response::Cache(reply)) => {
                 let value = reply.to_wire();
@@ -368,10 +314,10 @@ impl<H: Host> PeerStream<'_, H> {
                 self.send(&replicate_ok_frame(correlation, Offset(durable_offset)));
             }
             Ok(Response::Backup(answer)) => {
-                self.answer_with_data(correlation, &Extension::BackupOk(correlation, answer))
+                self.answer_with_data(kind, &Message::BackupOk(correlation, answer))
             }
             Ok(Response::Fetched(answer)) => {
-                self.answer_with_data(correlation, &Extension::FetchOk(correlation, *answer))
+                self.answer_with_data(kind, &Message::FetchOk(correlation, *answer))
             }
             Ok(Response::Replicated(answer)) => {
                 if let Some(code) = answer.code() {
@@ -402,7 +348,7 @@ impl<H: Host> PeerStream<'_, H> {
             Err(Failure::Backlog(full)) => {
                 self.refuse(kind, correlation, (PeerCode::Overload, &full.to_string()))
             }
-            Err(failure) if is_publish || kind == Kind::ReplicateRecords => {
+            Err(failure) if is_publish || kind.request_family() == Some(Family::Replication) => {
                 self.refuse(kind, correlation, refusal_of_write(failure))
             }
             Err(failure) => self.refuse(kind, correlation, failure.to_peer()),

@@ -14,7 +14,7 @@ use felix_uring_machines::shares::Tenant;
 use felix_uring_protocol::ids::{CorrelationId, ShardKind};
 use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::wire::internal::{
-    EntryAnswer, EntryOutcome, Extension, HandleFault, Kind, RunAnswer, RunEntry, RunSender,
+    EntryAnswer, EntryOutcome, HandleFault, Kind, Message, RunAnswer, RunEntry, RunSender,
     SharedRun, Text,
 };
 
@@ -259,7 +259,7 @@ impl<H: Host> PeerStream<'_, H> {
         entries: Vec<EntryAnswer>,
         answered: Answered,
     ) {
-        self.answer_extension(&Extension::RunAnswer(RunAnswer {
+        self.answer(&Message::RunAnswer(RunAnswer {
             correlation,
             is_last: answered == Answered::Wholly,
             entries,

@@ -82,8 +82,6 @@ impl KnownSenders {
         if self.0.len() <= handle {
             self.0.resize(handle + 1, None);
         }
-        // A frame of kind 0x4614 may have changed the table too.
-        self.0[handle].take_if(|known| !known.credential.is_same(credential));
         let known = self.0[handle].get_or_insert_with(|| {
             Rc::new(KnownSender {
                 credential: credential.clone(),

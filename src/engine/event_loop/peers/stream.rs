@@ -1,15 +1,15 @@
 //! One stream of a peer: frames in, the greeting, answers out.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use felix_uring_machines::convert::greeting_of;
 use felix_uring_machines::handshake::{Incoming, ListenerAction, StreamPlace};
 use felix_uring_machines::outcome::PeerCode;
 use felix_uring_protocol::ids::{CorrelationId, Offset};
 use felix_uring_protocol::wire::internal::{
-    CredentialTable, Extension, FatalReason, Frame, FrameReader, Hello, Inbound, Kind, Message,
-    MultiPublish, Refusal, Text, correlation_of, encode, refusal,
+    CredentialTable, DecodeError, FatalReason, FrameReader, Hello, Inbound, Kind, Message,
+    ReadEvent, Refusal, Role, Text, correlation_of, encode_into, on_request_event, refusal,
 };
 
 use super::batches::SharedFrame;
@@ -32,9 +32,7 @@ const REFUSAL_LINGER: Duration = Duration::from_millis(100);
 pub(super) struct StreamState {
     reader: FrameReader,
     /// A frame that waits for the greeting on another stream.
-    held: Option<Frame<Inbound>>,
-    /// The publishes of a frame of kind 0x4611 or 0x4614 that have not been served yet, by credential.
-    pub unserved: VecDeque<MultiPublish>,
+    held: Option<ReadEvent>,
     pub credentials: CredentialTable,
     pub senders: KnownSenders,
     peer_finished: bool,
@@ -84,22 +82,12 @@ impl<H: Host> PeerStream<'_, H> {
                 self.load.paused.insert(self.id);
                 return false;
             }
-            if let Some(mut frame) = self.state.unserved.pop_front() {
-                self.serve_multi_publish(leader, &mut frame);
-                if !frame.publishes.is_empty() {
-                    self.state.unserved.push_front(frame);
-                }
-                continue;
-            }
             let StreamState { held, reader, .. } = self.state;
-            let Some(frame) = held
-                .take()
-                .or_else(|| reader.next_frame().map(Frame::into_inbound))
-            else {
+            let Some(event) = held.take().or_else(|| reader.next()) else {
                 self.state.has_unread = false;
                 return true;
             };
-            if !self.handle_frame(leader, frame) || self.conn.fault.is_some() {
+            if !self.handle_frame(leader, event) || self.conn.fault.is_some() {
                 return false;
             }
         }
@@ -110,18 +98,33 @@ impl<H: Host> PeerStream<'_, H> {
     }
 
     /// False when the stream must not be read on now.
-    fn handle_frame(&mut self, leader: &Leader, frame: Frame<Inbound>) -> bool {
-        let m = &self.cx.metrics;
-        let incoming = match &frame {
-            Frame::Base(inbound) => greeting_of(inbound),
-            Frame::Extension { .. } if self.conn.handshake.is_greeted() => Some(Incoming::Request),
-            // Before the greeting it is refused, as by a broker that lacks the kind.
-            Frame::Extension { body, .. } => {
-                correlation_of(body).map(|correlation| Incoming::UnknownKind { correlation })
+    fn handle_frame(&mut self, leader: &Leader, event: ReadEvent) -> bool {
+        let is_greeted = self.conn.handshake.is_greeted();
+        // Only a frame before the greeting can be held.
+        let early = (!is_greeted).then(|| event.clone());
+        let inbound = match event {
+            // These batches are read in place, on their shards' cores.
+            ReadEvent::Frame {
+                kind: Kind::MultiRecords,
+                body,
+            } if is_greeted => {
+                self.replicate_all(correlation_of(&body).unwrap_or_default(), body);
+                return true;
             }
+            // Before the greeting, such a request is refused as by a broker that lacks the kind.
+            ReadEvent::Frame { kind, body }
+                if !is_greeted && kind.is_optional() && kind.role() == Role::Request =>
+            {
+                on_request_event(ReadEvent::Unknown {
+                    kind: kind.code(),
+                    correlation: correlation_of(&body).unwrap_or_default(),
+                })
+            }
+            event => on_request_event(event),
         };
-        let Some(incoming) = incoming else {
-            if let Frame::Base(Inbound::Close(reason)) = frame {
+        let m = &self.cx.metrics;
+        let Some(incoming) = greeting_of(&inbound) else {
+            if let Inbound::Close(reason) = inbound {
                 m.frames_refused.inc(fatal_fault(reason));
                 self.conn.fault = Some(reason.name());
             }
@@ -133,15 +136,23 @@ impl<H: Host> PeerStream<'_, H> {
             false => StreamPlace::Later,
         };
         match self.conn.handshake.on_frame(place, incoming) {
-            ListenerAction::Deliver => match frame {
-                Frame::Extension { kind, body } => self.handle_extension(leader, kind, body),
-                Frame::Base(Inbound::Request(message)) => self.handle_request(leader, message),
-                Frame::Base(Inbound::Refuse { answer, .. }) => {
+            ListenerAction::Deliver => match inbound {
+                Inbound::Request(message) => self.handle_request(leader, message),
+                // The run may have carried a credential, so the two ends would disagree about their handles.
+                Inbound::Refuse {
+                    error:
+                        DecodeError::Body {
+                            kind: Kind::SharedRun,
+                            ..
+                        },
+                    ..
+                } => self.close_for_unreadable("a frame of several publishes cannot be read"),
+                Inbound::Refuse { answer, .. } => {
                     m.frames_refused.inc(FrameFault::PeerBody);
                     self.count_refusal(PeerCode::Malformed);
                     self.answer(&answer);
                 }
-                Frame::Base(Inbound::StrayAnswer { .. } | Inbound::Close(_)) => {}
+                Inbound::StrayAnswer { .. } | Inbound::Close(_) => {}
             },
             ListenerAction::Greet {
                 correlation,
@@ -185,7 +196,7 @@ impl<H: Host> PeerStream<'_, H> {
                 return false;
             }
             ListenerAction::Hold => {
-                self.state.held = Some(frame);
+                self.state.held = early;
                 self.conn.early_streams.push(stream);
                 return false;
             }
@@ -227,16 +238,6 @@ impl<H: Host> PeerStream<'_, H> {
             .inc(metrics::PeerCode::NotLeader);
     }
 
-    /// For an answer above kind 24 that has no data of a log.
-    pub(super) fn answer_extension(&mut self, answer: &Extension) {
-        match answer.parts() {
-            Ok([frame, ..]) => self.send(&frame),
-            Err(error) => {
-                self.close_for_fault(format_args!("an answer cannot be encoded: {error}"))
-            }
-        }
-    }
-
     /// For a frame after which the two ends would disagree about what is owed, or about their handles.
     pub(super) fn close_for_unreadable(&mut self, reason: &'static str) {
         self.cx.metrics.frames_refused.inc(FrameFault::PeerBody);
@@ -244,8 +245,9 @@ impl<H: Host> PeerStream<'_, H> {
     }
 
     pub(super) fn answer(&mut self, answer: &Message) {
-        match encode(answer) {
-            Ok(frame) => self.send(&frame),
+        let mut frame = BytesMut::new();
+        match encode_into(answer, &mut frame) {
+            Ok(()) => self.send(&frame),
             Err(error) => {
                 self.close_for_fault(format_args!("an answer cannot be encoded: {error}"))
             }
@@ -282,7 +284,7 @@ impl<H: Host> PeerStream<'_, H> {
     }
 }
 
-/// The error message of a publish, which every release reads as the answer to any request.
+/// The error message of a publish, which every implementation reads as the answer to any request.
 fn common_refusal(correlation: CorrelationId, (code, detail): PeerRefusal<'_>) -> Message {
     Message::ForwardPublishError(Refusal {
         correlation,

@@ -5,20 +5,15 @@ use std::sync::Arc;
 use felix_uring_machines::backup::BLOCK_BYTES;
 use felix_uring_machines::outcome::PeerCode;
 use felix_uring_machines::replication::types::kind_of;
-use felix_uring_protocol::ids::{
-    CorrelationId, Namespace, ShardId, ShardKind, StreamName, TenantId,
-};
+use felix_uring_protocol::ids::{Namespace, ShardId, ShardKind, StreamName, TenantId};
 use felix_uring_protocol::wire::internal::{
-    BackupOp, BackupRequest, Extension, FetchForm, FetchRequest, Kind, ReplicaLog, ShardRef,
+    BackupOp, BackupRequest, FetchForm, FetchRequest, Kind, Message, ReplicaLog, ShardRef,
 };
 
 use super::requests::RequestId;
 use super::stream::PeerStream;
 use crate::event_loop::context::{Request, Work};
 use crate::event_loop::host::{Host, Network};
-
-/// The kind in whose shape these requests are refused.
-const KIND: Kind = Kind::ReplicateRecords;
 
 /// `None` if no catalog could have such a name.
 pub(super) fn shard_id(shard: &ShardRef, kind: ShardKind) -> Option<ShardId> {
@@ -33,19 +28,23 @@ pub(super) fn shard_id(shard: &ShardRef, kind: ShardKind) -> Option<ShardId> {
 
 impl<H: Host> PeerStream<'_, H> {
     pub(super) fn backup(&mut self, request: BackupRequest) {
-        let (id, shard, log) = (request.correlation, request.shard.clone(), request.log);
+        let id = RequestId::new(Kind::Backup, request.correlation);
+        let shard = request.shard.clone();
+        let log = request.log;
         let bytes = match request.op {
             BackupOp::Read => BLOCK_BYTES,
             _ => request.data.len(),
         };
         match self.admit_to_log(bytes) {
             Ok(()) => self.submit_unrouted(id, &shard, log, Work::Backup(Box::new(request)), bytes),
-            Err(refusal) => self.refuse(KIND, id, refusal),
+            Err(refusal) => self.refuse(id.kind, id.correlation, refusal),
         }
     }
 
     pub(super) fn fetch(&mut self, request: FetchRequest) {
-        let (id, shard, log) = (request.correlation, request.shard.clone(), request.log);
+        let id = RequestId::new(Kind::Fetch, request.correlation);
+        let shard = request.shard.clone();
+        let log = request.log;
         // A stop asks about hundreds of shards at once, and those answers have no records.
         let bytes = if request.form == FetchForm::Unloaded {
             0
@@ -54,15 +53,15 @@ impl<H: Host> PeerStream<'_, H> {
         };
         match self.admit_to_log(bytes) {
             Ok(()) => self.submit_unrouted(id, &shard, log, Work::Fetch(Box::new(request)), bytes),
-            Err(refusal) => self.refuse(KIND, id, refusal),
+            Err(refusal) => self.refuse(id.kind, id.correlation, refusal),
         }
     }
 
-    pub(super) fn answer_with_data(&mut self, correlation: CorrelationId, answer: &Extension) {
+    pub(super) fn answer_with_data(&mut self, request: Kind, answer: &Message) {
         let Ok([head, data, _]) = answer.parts() else {
             return self.refuse(
-                KIND,
-                correlation,
+                request,
+                answer.correlation(),
                 (PeerCode::Malformed, "a record does not fit a frame"),
             );
         };
@@ -82,14 +81,18 @@ impl<H: Host> PeerStream<'_, H> {
 
     pub(super) fn submit_unrouted(
         &mut self,
-        correlation: CorrelationId,
+        request_id: RequestId,
         shard: &ShardRef,
         log: ReplicaLog,
         work: Work,
         replication_bytes: usize,
     ) {
         let Some(id) = shard_id(shard, kind_of(log)) else {
-            return self.refuse(KIND, correlation, (PeerCode::Malformed, "not a name"));
+            return self.refuse(
+                request_id.kind,
+                request_id.correlation,
+                (PeerCode::Malformed, "not a name"),
+            );
         };
 
         let core = match &work {
@@ -100,11 +103,6 @@ impl<H: Host> PeerStream<'_, H> {
             _ => self.cx.core_of(&id),
         };
         let request = Request::new(Arc::new(id), shard.generation, work);
-        self.submit(
-            RequestId::new(KIND, correlation),
-            core,
-            request,
-            replication_bytes,
-        );
+        self.submit(request_id, core, request, replication_bytes);
     }
 }

@@ -16,8 +16,8 @@ use super::host::{Host, Storage};
 
 pub(super) use follower::Follower;
 pub(super) use leader::{
-    FRAME_COST_BYTES, Leader, LeaderTally, Leading, LinkState, Outgoing, batch_answers,
-    is_slow_to_load, refusal, state_of,
+    FRAME_COST_BYTES, Leader, LeaderTally, Leading, LinkState, Outgoing, is_slow_to_load, refusal,
+    state_of,
 };
 
 /// The kind of storage log behind a replicated log.

@@ -66,9 +66,8 @@ impl BackupRequest {
         })
     }
 
-    /// Writes everything that precedes the bytes of `data`.
+    /// Writes the fields between the correlation id and the bytes of `data`.
     pub(super) fn put_head(&self, out: &mut BytesMut) {
-        out.put_u64(self.correlation.0);
         put_shard_ref(&self.shard, out);
         out.put_slice(&[self.log.code(), self.op.code()]);
         out.put_u64(self.offset);
@@ -86,11 +85,10 @@ impl BackupAnswer {
         })
     }
 
-    /// Writes everything that precedes the bytes of `data`.
-    pub(super) fn put_head(&self, correlation: CorrelationId, out: &mut BytesMut) {
-        for number in [correlation.0, self.base, self.end] {
-            out.put_u64(number);
-        }
+    /// Writes the fields between the correlation id and the bytes of `data`.
+    pub(super) fn put_head(&self, out: &mut BytesMut) {
+        out.put_u64(self.base);
+        out.put_u64(self.end);
         out.put_u32(self.data.len() as u32);
     }
 }

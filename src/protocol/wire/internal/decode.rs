@@ -6,11 +6,17 @@ use super::codes::ErrorCode;
 use super::error::{BodyError, DecodeError, FatalReason};
 use super::header::{HEADER_BYTES, Header, correlation_of};
 use super::kind::Kind;
+use super::marked_records::MarkedRecords;
 use super::message::Message;
+use super::multi_records::{BatchAnswer, LogBatch, decode_list};
 use super::payloads::Payloads;
+use super::run::RunAnswer;
+use super::shared_run::SharedRun;
 use super::source::FieldSource;
 use super::text::{Credential, Text};
+use crate::ids::CorrelationId;
 use crate::limits::MAX_INTERNAL_BODY_BYTES;
+use crate::wire::client::messages::CacheCondition;
 
 /// Decodes bytes that are exactly one frame. The message's payloads and text are slices of it.
 pub fn decode_frame(mut frame: Bytes) -> Result<Message, DecodeError> {
@@ -210,5 +216,47 @@ impl FieldSource for Fields {
 
     fn credential_of(&mut self, kind: Kind) -> Result<Option<Credential>, BodyError> {
         kind.is_authorized().then(|| self.credential()).transpose()
+    }
+
+    fn marked_records(
+        &mut self,
+        kind: Kind,
+        correlation: CorrelationId,
+    ) -> Result<MarkedRecords, BodyError> {
+        MarkedRecords::decode(kind, correlation, self)
+    }
+
+    fn conditional_op(&mut self, correlation: CorrelationId) -> Result<Message, BodyError> {
+        let mut op = self.bare_cache_op(correlation)?;
+        match self.rest().starts_with(&[0; 4]) {
+            true => _ = self.u32("credential")?,
+            false => op.credential = Some(self.credential()?),
+        }
+        let condition = match self.u8("condition")? {
+            0 => None,
+            1 => Some(CacheCondition::Absent),
+            2 => Some(CacheCondition::Version(self.u64("version")?)),
+            _ => return Err(BodyError::BadValue { field: "condition" }),
+        };
+        Ok(Message::ConditionalOp(Box::new(op), condition))
+    }
+
+    fn shared_run(&mut self, correlation: CorrelationId) -> Result<Option<SharedRun>, BodyError> {
+        if self.rest().is_empty() {
+            return Ok(None);
+        }
+        SharedRun::decode(correlation, self).map(Some)
+    }
+
+    fn run_answer(&mut self, correlation: CorrelationId) -> Result<RunAnswer, BodyError> {
+        RunAnswer::decode(correlation, self)
+    }
+
+    fn log_batches(&mut self) -> Result<Vec<LogBatch>, BodyError> {
+        decode_list(self, LogBatch::decode)
+    }
+
+    fn batch_answers(&mut self) -> Result<Vec<BatchAnswer>, BodyError> {
+        decode_list(self, BatchAnswer::read)
     }
 }

@@ -1,7 +1,7 @@
 //! Messages to bytes.
 //!
 //! Text, credentials and payload sections are bounded where they are made, so the one thing left
-//! to refuse here is a body over the limit; that is checked before a byte is written.
+//! to refuse here is a body over the limit.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -14,8 +14,11 @@ use super::payloads::Payloads;
 use super::text::{Credential, Text};
 use crate::ids::{CorrelationId, Offset};
 use crate::limits::MAX_INTERNAL_BODY_BYTES;
+use crate::wire::client::messages::CacheCondition;
 
 const PREFIX_BYTES: usize = 4;
+/// Room for the header, the fixed fields and names of the usual length.
+const HEAD_CAPACITY: usize = 128;
 /// A [`ShardRef`] without its three names.
 const SHARD_REF_FIXED_BYTES: usize = 3 * PREFIX_BYTES + 4 + 8;
 
@@ -29,15 +32,42 @@ pub fn encode(message: &Message) -> Result<Bytes, EncodeError> {
 /// Appends the whole frame to `out`; on an error `out` is as it was. For answers that leave
 /// together.
 pub fn encode_into(message: &Message, out: &mut BytesMut) -> Result<(), EncodeError> {
-    let body_bytes = body_bytes(message);
-    let header = header(message.kind(), body_bytes)?;
-    out.reserve(HEADER_BYTES + body_bytes);
-    let frame_end = out.len() + HEADER_BYTES + body_bytes;
-    out.put_slice(&header);
-    out.put_u64(message.correlation().0);
-    put_fields(message, out);
-    debug_assert_eq!(out.len(), frame_end, "body_bytes and put_fields disagree");
+    let start = out.len();
+    out.reserve(likely_bytes(message));
+    if let Some(data) = put_head(message, out) {
+        out.put_slice(data);
+    }
+    put_trailer(message, out);
+    let header = header(message.kind(), out.len() - start - HEADER_BYTES)
+        .inspect_err(|_| out.truncate(start))?;
+    out[start..][..HEADER_BYTES].copy_from_slice(&header);
     Ok(())
+}
+
+impl Message {
+    /// The frame in pieces that are sent in order, so that records are not copied. A message without records is whole
+    /// in the first piece.
+    pub fn parts(&self) -> Result<[Bytes; 3], EncodeError> {
+        self.parts_in(&mut BytesMut::with_capacity(HEAD_CAPACITY))
+    }
+
+    /// [`Self::parts`] with the first and last pieces split off a buffer that serves many frames.
+    pub fn parts_in(&self, scratch: &mut BytesMut) -> Result<[Bytes; 3], EncodeError> {
+        scratch.clear();
+        let data = put_head(self, scratch).cloned().unwrap_or_default();
+        let head_bytes = scratch.len();
+        put_trailer(self, scratch);
+        let header = header(self.kind(), scratch.len() - HEADER_BYTES + data.len())
+            .inspect_err(|_| scratch.clear())?;
+        scratch[..HEADER_BYTES].copy_from_slice(&header);
+        let mut head = scratch.split().freeze();
+        let trailer = if head.len() > head_bytes {
+            head.split_off(head_bytes)
+        } else {
+            Bytes::new()
+        };
+        Ok([head, data, trailer])
+    }
 }
 
 /// A forwarded publish in three pieces that are sent one behind the other: the header and fixed
@@ -131,65 +161,47 @@ fn fixed_frame<const WORDS: usize, const FRAME: usize>(
     frame
 }
 
-fn header(kind: Kind, body_bytes: usize) -> Result<[u8; HEADER_BYTES], EncodeError> {
-    header_of_code(kind.code(), body_bytes)
-}
-
-pub(super) fn header_of_code(
-    kind: u16,
-    body_bytes: usize,
-) -> Result<[u8; HEADER_BYTES], EncodeError> {
+pub(super) fn header(kind: Kind, body_bytes: usize) -> Result<[u8; HEADER_BYTES], EncodeError> {
     if body_bytes > MAX_INTERNAL_BODY_BYTES as usize {
         return Err(EncodeError::BodyTooLarge { bytes: body_bytes });
     }
     Ok(Header {
-        kind,
+        kind: kind.code(),
         length_bytes: body_bytes as u32,
     }
     .to_bytes())
 }
 
-/// Cannot overflow: text, credentials and payload sections are bounded far below `usize`, and a
-/// cache value is at most `isize::MAX` like every buffer.
-fn body_bytes(message: &Message) -> usize {
-    CORRELATION_BYTES
-        + match message {
-            Message::ForwardPublish(m) => {
-                shard_ref_bytes(&m.shard)
-                    + 1
-                    + m.payloads.as_wire().len()
-                    + credential_bytes(m.credential.as_ref())
-            }
-            Message::ForwardPublishOk { .. } => 8 + 8,
-            Message::ForwardPublishError(m) | Message::CacheError(m) => 2 + text_bytes(&m.detail),
-            Message::NotLeader(m) => text_bytes(&m.node_id) + text_bytes(&m.advertise_addr) + 8,
-            Message::Hello(m) | Message::HelloOk(m) => text_bytes(&m.node_id),
-            Message::Records(m) => shard_ref_bytes(&m.shard) + 8 + 8 + m.payloads.as_wire().len(),
-            Message::Bootstrap(m) => shard_ref_bytes(&m.shard) + 8,
-            Message::Rebuild(m) => shard_ref_bytes(&m.shard) + 1 + 8,
-            Message::ReplicateOk { .. } => 8,
-            Message::ReplicateError(m) => 2 + 8 + text_bytes(&m.detail),
-            Message::CacheOp(m) => {
-                shard_ref_bytes(&m.shard)
-                    + 1
-                    + text_bytes(&m.key)
-                    + 8
-                    + PREFIX_BYTES
-                    + m.value.len()
-                    + credential_bytes(m.credential.as_ref())
-            }
-            Message::CacheOk(m) => 1 + m.value.as_ref().map_or(0, |v| PREFIX_BYTES + v.len()),
+/// About the size of the frame, so that a buffer need not grow, and be copied, once it holds a large value.
+fn likely_bytes(message: &Message) -> usize {
+    let variable_bytes = match message {
+        Message::ForwardPublish(m) => {
+            shard_ref_bytes(&m.shard)
+                + m.payloads.as_wire().len()
+                + credential_bytes(m.credential.as_ref())
         }
+        Message::CacheOp(m) => {
+            shard_ref_bytes(&m.shard)
+                + m.key.len()
+                + m.value.len()
+                + credential_bytes(m.credential.as_ref())
+        }
+        Message::CacheOk(m) => m.value.as_ref().map_or(0, Bytes::len),
+        Message::ConditionalOk(m) => m.value.as_ref().map_or(0, Bytes::len),
+        _ => 0,
+    };
+    HEAD_CAPACITY + variable_bytes
 }
 
-/// Everything behind the correlation id.
-fn put_fields(message: &Message, out: &mut BytesMut) {
+/// Writes a blank header and the fields before the message's records. Returns those records, if it has any.
+fn put_head<'m>(message: &'m Message, out: &mut BytesMut) -> Option<&'m Bytes> {
+    out.put_bytes(0, HEADER_BYTES);
+    out.put_u64(message.correlation().0);
     match message {
         Message::ForwardPublish(m) => {
             put_shard_ref(&m.shard, out);
             out.put_u8(m.ack.code());
-            out.put_slice(m.payloads.as_wire());
-            put_credential(m.credential.as_ref(), out);
+            return Some(m.payloads.as_wire());
         }
         Message::ForwardPublishOk {
             first_offset,
@@ -211,7 +223,11 @@ fn put_fields(message: &Message, out: &mut BytesMut) {
         Message::Hello(m) | Message::HelloOk(m) => put_text(&m.node_id, out),
         Message::Records(m) => {
             put_records_head(m, out);
-            out.put_slice(m.payloads.as_wire());
+            return Some(m.payloads.as_wire());
+        }
+        Message::MarkedRecords(m) => {
+            put_records_head(&m.records, out);
+            return Some(m.records.payloads.as_wire());
         }
         Message::Bootstrap(m) => {
             put_shard_ref(&m.shard, out);
@@ -229,17 +245,114 @@ fn put_fields(message: &Message, out: &mut BytesMut) {
             put_text(&m.detail, out);
         }
         Message::CacheOp(m) => put_cache_op(m, out),
-        Message::CacheOk(m) => match &m.value {
-            None => out.put_u8(0),
-            Some(value) => {
-                out.put_u8(1);
-                put_prefixed(value, out);
+        Message::CacheOk(m) => put_optional_bytes(m.value.as_deref(), out),
+        Message::ConditionalOp(op, condition) => {
+            put_cache_op(op, out);
+            if op.credential.is_none() {
+                out.put_u32(0);
             }
-        },
+            match condition {
+                None => out.put_u8(0),
+                Some(CacheCondition::Absent) => out.put_u8(1),
+                Some(CacheCondition::Version(version)) => {
+                    out.put_u8(2);
+                    out.put_u64(*version);
+                }
+            }
+        }
+        Message::ConditionalOk(m) => {
+            out.put_u8(m.applied.into());
+            put_optional_u64(m.version, out);
+            put_optional_bytes(m.value.as_deref(), out);
+        }
+        Message::Status {
+            shard,
+            log,
+            confirm,
+            ..
+        } => {
+            put_shard_ref(shard, out);
+            out.put_slice(&[log.code(), u8::from(*confirm)]);
+        }
+        Message::StatusOk { status, .. } => {
+            out.put_u64(status.base);
+            out.put_u64(status.tail);
+            out.put_u64(status.commit);
+            out.put_u64(status.generation_start);
+            put_optional_u64(status.generation.map(|generation| generation.0), out);
+        }
+        Message::Trim(m) => {
+            put_shard_ref(&m.shard, out);
+            out.put_u8(m.log.code());
+            out.put_u64(m.base_offset.0);
+        }
+        Message::Survey { known, .. } => out.put_u64(*known),
+        Message::SurveyOk { report, .. } => put_prefixed(report, out),
+        Message::GroupNames { names, .. } => put_prefixed(names, out),
+        Message::Directory {
+            storage,
+            is_accepted,
+            ..
+        } => {
+            out.put_u64(*storage);
+            out.put_u8(u8::from(*is_accepted));
+        }
+        Message::Fence { shard, log, .. } => {
+            put_shard_ref(shard, out);
+            out.put_u8(log.code());
+        }
+        Message::Backup(request) => {
+            request.put_head(out);
+            return Some(&request.data);
+        }
+        Message::BackupOk(_, answer) => {
+            answer.put_head(out);
+            return Some(&answer.data);
+        }
+        Message::Fetch(request) => request.put(out),
+        Message::FetchOk(_, answer) => {
+            answer.put_head(out);
+            return Some(&answer.data);
+        }
+        Message::MultiRecords(_, batches) => {
+            out.put_u32(batches.len() as u32);
+            batches.iter().for_each(|batch| batch.put(out));
+        }
+        Message::MultiRecordsOk(_, answers) => {
+            out.put_u32(answers.len() as u32);
+            answers.iter().for_each(|answer| answer.put(out));
+        }
+        Message::SharedRun(run) => out.put_slice(&run.fields()),
+        Message::SharedRunProbe(_) => {}
+        Message::RunAnswer(answer) => answer.put(out),
+    }
+    None
+}
+
+/// Writes the fields after the message's records.
+fn put_trailer(message: &Message, out: &mut BytesMut) {
+    if let Message::ForwardPublish(m) = message {
+        put_credential(m.credential.as_ref(), out);
+    } else if let Message::MarkedRecords(m) = message {
+        m.put_trailer(out);
     }
 }
 
-pub(super) fn put_cache_op(m: &CacheOp, out: &mut BytesMut) {
+pub(super) fn put_optional_u64(number: Option<u64>, out: &mut BytesMut) {
+    out.put_u8(number.is_some().into());
+    if let Some(number) = number {
+        out.put_u64(number);
+    }
+}
+
+fn put_optional_bytes(bytes: Option<&[u8]>, out: &mut BytesMut) {
+    out.put_u8(bytes.is_some().into());
+    if let Some(bytes) = bytes {
+        put_prefixed(bytes, out);
+    }
+}
+
+fn put_cache_op(m: &CacheOp, out: &mut BytesMut) {
     put_shard_ref(&m.shard, out);
     out.put_u8(m.op.code());
     put_text(&m.key, out);
@@ -248,7 +361,7 @@ pub(super) fn put_cache_op(m: &CacheOp, out: &mut BytesMut) {
     put_credential(m.credential.as_ref(), out);
 }
 
-pub(super) fn put_records_head(m: &Records, out: &mut BytesMut) {
+fn put_records_head(m: &Records, out: &mut BytesMut) {
     put_shard_ref(&m.shard, out);
     out.put_u64(m.first_offset.0);
     out.put_u64(m.checksum);
@@ -270,10 +383,6 @@ fn put_text(text: &Text, out: &mut BytesMut) {
     put_prefixed(text.as_str().as_bytes(), out);
 }
 
-fn text_bytes(text: &Text) -> usize {
-    PREFIX_BYTES + text.len()
-}
-
 fn put_credential(credential: Option<&Credential>, out: &mut BytesMut) {
     if let Some(credential) = credential {
         out.put_slice(credential.as_wire());
@@ -284,7 +393,7 @@ fn credential_bytes(credential: Option<&Credential>) -> usize {
     credential.map_or(0, |credential| credential.as_wire().len())
 }
 
-/// The body bound, checked before, keeps every length within its prefix.
+/// A length that overflows its prefix also breaks the bound of a body, so such a frame is never sent.
 pub(super) fn put_prefixed(bytes: &[u8], out: &mut impl BufMut) {
     out.put_u32(bytes.len() as u32);
     out.put_slice(bytes);

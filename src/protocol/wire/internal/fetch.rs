@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codes::{ReplicaLog, wire_codes};
-use super::encode::put_shard_ref;
+use super::encode::{put_optional_u64, put_shard_ref};
 use super::error::BodyError;
 use super::message::ShardRef;
 use super::source::FieldSource;
@@ -13,7 +13,6 @@ use crate::ids::{CorrelationId, Generation};
 
 wire_codes! {
     /// The form in which a [`FetchAnswer`] holds the records.
-    #[non_exhaustive]
     FetchForm: u8 {
         /// One block, as in a backup: payloads, metadata and times.
         Records = 1,
@@ -105,7 +104,6 @@ impl FetchRequest {
     }
 
     pub(super) fn put(&self, out: &mut BytesMut) {
-        out.put_u64(self.correlation.0);
         put_shard_ref(&self.shard, out);
         out.put_slice(&[self.log.code(), self.form.code()]);
         out.put_u64(self.from);
@@ -136,9 +134,8 @@ impl FetchAnswer {
         })
     }
 
-    /// Writes everything that precedes the bytes of `data`.
-    pub(super) fn put_head(&self, correlation: CorrelationId, out: &mut BytesMut) {
-        out.put_u64(correlation.0);
+    /// Writes the fields between the correlation id and the bytes of `data`.
+    pub(super) fn put_head(&self, out: &mut BytesMut) {
         for number in [
             self.generation.0,
             self.base,
@@ -148,14 +145,9 @@ impl FetchAnswer {
         ] {
             out.put_u64(number);
         }
-        out.put_slice(&[self.is_damaged, self.is_unreadable, self.matched.is_some()].map(u8::from));
-        if let Some(matched) = self.matched {
-            out.put_u64(matched);
-        }
-        out.put_u8(self.writer.is_some().into());
-        if let Some(writer) = self.writer {
-            out.put_u64(writer.0);
-        }
+        out.put_slice(&[self.is_damaged, self.is_unreadable].map(u8::from));
+        put_optional_u64(self.matched, out);
+        put_optional_u64(self.writer.map(|writer| writer.0), out);
         out.put_u32(self.data.len() as u32);
     }
 }

@@ -1,4 +1,4 @@
-//! Credentials that cross a QUIC stream only once, in kinds 0x4614, 0x4615 and 0x4617.
+//! Credentials that cross a QUIC stream only once, in runs.
 //!
 //! Both ends of the stream keep the same table of credentials, and a *handle* is an index into it. The first frame that
 //! needs a credential carries it.
@@ -10,7 +10,7 @@ use std::hash::{BuildHasher, BuildHasherDefault};
 use super::text::Credential;
 use crate::hash::{NameHasher, NameMap};
 
-pub(super) const MAX_HANDLES: usize = 1024;
+const MAX_HANDLES: usize = 1024;
 const MAX_TABLE_BYTES: usize = 1 << 20;
 /// A token ends in its signature, so this many bytes at its end tell it from others.
 const HASHED_TAIL_BYTES: usize = 32;
@@ -111,6 +111,64 @@ impl CredentialHandles {
         Handle {
             index,
             is_new: true,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn token(number: usize, bytes: usize) -> Credential {
+        Credential::new(&format!("{number:>bytes$}")).unwrap()
+    }
+
+    /// Checks that the receiver finds each credential by its handle. Returns how many had to be sent.
+    fn carry(credentials: impl IntoIterator<Item = Credential>) -> usize {
+        let mut sender = CredentialHandles::default();
+        let mut receiver = CredentialTable::default();
+        let mut sent = 0;
+        for credential in credentials {
+            let handle = sender.handle_of(&credential);
+            sent += usize::from(handle.is_new);
+            let found = receiver.look_up(handle.index, handle.is_new.then(|| credential.clone()));
+            assert_eq!(found.map(Credential::as_str), Ok(credential.as_str()));
+        }
+        sent
+    }
+
+    #[test]
+    fn a_credential_is_sent_once_however_many_copies_of_it_publish() {
+        assert_eq!(carry((0..1000).map(|id| token(id / 3 % 8, 11_000))), 8);
+    }
+
+    #[test]
+    fn each_publish_keeps_its_credential_when_the_table_overflows() {
+        for (clients, bytes) in [(MAX_HANDLES + 5, 8), (100, 11_000)] {
+            carry((0..3 * clients).map(|id| token(id * 7 % clients, bytes)));
+        }
+    }
+
+    #[test]
+    fn credentials_that_end_alike_are_told_apart() {
+        let alike = |first| Credential::new(&format!("{first}{}", "=".repeat(40))).unwrap();
+        carry(['a', 'b', 'a', 'a', 'b'].map(alike));
+    }
+
+    #[test]
+    fn a_receiver_refuses_unknown_handles_and_a_table_past_its_bounds() {
+        for (bytes, fitting) in [(8, MAX_HANDLES), (16_384, 64)] {
+            let mut table = CredentialTable::default();
+            let mut fault = |handle: usize, sent| table.look_up(handle as u32, sent).err();
+            assert_eq!(fault(0, None), Some(HandleFault::Unknown));
+            assert_eq!(fault(1, Some(token(0, bytes))), Some(HandleFault::Unknown));
+            assert!((0..fitting).all(|handle| fault(handle, Some(token(handle, bytes))).is_none()));
+            assert_eq!(
+                fault(fitting, Some(token(0, bytes))),
+                Some(HandleFault::TableFull)
+            );
+            assert_eq!(fault(1, Some(token(0, bytes))), None);
+            assert_eq!(fault(2, None), Some(HandleFault::Unknown));
         }
     }
 }

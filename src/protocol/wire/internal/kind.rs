@@ -3,7 +3,7 @@
 use super::codes::{ReplicaLog, wire_codes};
 
 wire_codes! {
-    /// A frame kind this broker reads and writes.
+    /// A frame kind this broker reads and writes. Those from 0x4601 on are its own.
     Kind: u16 {
         ForwardPublish = 1,
         ForwardPublishOk = 2,
@@ -29,15 +29,6 @@ wire_codes! {
         AuthorizedForwardPublish = 22,
         AuthorizedForwardCacheOp = 23,
         ReplicateRebuild = 24,
-    }
-}
-
-wire_codes! {
-    /// A kind above 24, which a peer may lack. Those from 0x4601 on are this broker's own.
-    ///
-    /// They are not variants of [`Kind`] because released code matches that exhaustively.
-    #[non_exhaustive]
-    ExtensionKind: u16 {
         MarkedRecords = 25,
         CommittedRecords = 26,
         LabelledRecords = 32,
@@ -50,11 +41,8 @@ wire_codes! {
         Survey = 0x4604,
         SurveyOk = 0x4605,
         Fence = 0x4610,
-        MultiPublish = 0x4611,
         MultiRecords = 0x4612,
         MultiRecordsOk = 0x4613,
-        HandlePublish = 0x4614,
-        Run = 0x4615,
         RunAnswer = 0x4616,
         SharedRun = 0x4617,
         Backup = 0x4620,
@@ -63,38 +51,7 @@ wire_codes! {
         FetchOk = 0x4623,
         GroupNames = 0x4630,
         Directory = 0x4631,
-    }
-}
-
-impl ExtensionKind {
-    /// The kind that has the same role, and is refused in the same shape.
-    pub const fn base(self) -> Kind {
-        match self {
-            Self::MarkedRecords
-            | Self::CommittedRecords
-            | Self::LabelledRecords
-            | Self::TimedRecords
-            | Self::Status
-            | Self::Trim
-            | Self::Survey
-            | Self::GroupNames
-            | Self::Directory
-            | Self::Fence
-            | Self::MultiRecords
-            | Self::Backup
-            | Self::Fetch => Kind::ReplicateRecords,
-            Self::StatusOk
-            | Self::MultiRecordsOk
-            | Self::SurveyOk
-            | Self::BackupOk
-            | Self::FetchOk => Kind::ReplicateOk,
-            Self::ConditionalOp => Kind::AuthorizedForwardCacheOp,
-            Self::ConditionalOk => Kind::ForwardCacheOk,
-            Self::MultiPublish | Self::HandlePublish | Self::Run | Self::SharedRun => {
-                Kind::AuthorizedForwardPublish
-            }
-            Self::RunAnswer => Kind::ForwardPublishOk,
-        }
+        // Retired, and never to be used again: 0x4611, 0x4614 and 0x4615.
     }
 }
 
@@ -121,6 +78,11 @@ impl Kind {
         self == Self::AuthorizedForwardPublish || self == Self::AuthorizedForwardCacheOp
     }
 
+    /// Whether it lies above 24. A foreign peer may lack such a kind, so each sender has a fallback.
+    pub const fn is_optional(self) -> bool {
+        self.code() > Self::ReplicateRebuild.code()
+    }
+
     /// Whether this kind asks or answers.
     pub const fn role(self) -> Role {
         match self.request_family() {
@@ -133,8 +95,12 @@ impl Kind {
     pub const fn request_family(self) -> Option<Family> {
         match self {
             Self::Hello => Some(Family::Handshake),
-            Self::ForwardPublish | Self::AuthorizedForwardPublish => Some(Family::Publish),
-            Self::ForwardCacheOp | Self::AuthorizedForwardCacheOp => Some(Family::Cache),
+            Self::ForwardPublish | Self::AuthorizedForwardPublish | Self::SharedRun => {
+                Some(Family::Publish)
+            }
+            Self::ForwardCacheOp | Self::AuthorizedForwardCacheOp | Self::ConditionalOp => {
+                Some(Family::Cache)
+            }
             Self::ReplicateRecords
             | Self::ReplicateBootstrap
             | Self::ReplicateCacheRecords
@@ -145,7 +111,20 @@ impl Kind {
             | Self::ReplicateDeadLetterBootstrap
             | Self::ReplicateCounterRecords
             | Self::ReplicateCounterBootstrap
-            | Self::ReplicateRebuild => Some(Family::Replication),
+            | Self::ReplicateRebuild
+            | Self::MarkedRecords
+            | Self::CommittedRecords
+            | Self::LabelledRecords
+            | Self::TimedRecords
+            | Self::Status
+            | Self::Trim
+            | Self::Survey
+            | Self::Fence
+            | Self::MultiRecords
+            | Self::Backup
+            | Self::Fetch
+            | Self::GroupNames
+            | Self::Directory => Some(Family::Replication),
             Self::ForwardPublishOk
             | Self::ForwardPublishError
             | Self::NotLeader
@@ -153,7 +132,14 @@ impl Kind {
             | Self::ReplicateOk
             | Self::ReplicateError
             | Self::ForwardCacheOk
-            | Self::ForwardCacheError => None,
+            | Self::ForwardCacheError
+            | Self::ConditionalOk
+            | Self::StatusOk
+            | Self::SurveyOk
+            | Self::MultiRecordsOk
+            | Self::RunAnswer
+            | Self::BackupOk
+            | Self::FetchOk => None,
         }
     }
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes};
 
 use super::error::BodyError;
-use super::kind::ExtensionKind;
+use super::kind::Kind;
 
 const HAS_PUBLISHER: u8 = 0x80;
 pub(super) const TIME_BYTES: usize = 8;
@@ -137,13 +137,8 @@ pub struct Marks {
 
 impl Marks {
     /// The metadata of a batch of that kind; `None` if it says nothing.
-    pub(super) fn of_frame(
-        kind: ExtensionKind,
-        section: Bytes,
-        times: Option<Bytes>,
-    ) -> Option<Self> {
-        let is_hashed =
-            kind == ExtensionKind::MarkedRecords || section.iter().any(|byte| *byte != 0);
+    pub(super) fn of_frame(kind: Kind, section: Bytes, times: Option<Bytes>) -> Option<Self> {
+        let is_hashed = kind == Kind::MarkedRecords || section.iter().any(|byte| *byte != 0);
         (is_hashed || times.is_some()).then_some(Self {
             section,
             is_hashed,

@@ -1,4 +1,4 @@
-//! The messages of kinds 1 to 24.
+//! The messages of all kinds. `docs/protocol.md` gives the layouts of this broker's own.
 //!
 //! Fields stand in wire order. Where several kinds share a layout, one struct carries it and the
 //! field that tells the kinds apart: `credential` chooses 1 or 22 and 11 or 23, `log` chooses
@@ -6,12 +6,19 @@
 
 use bytes::Bytes;
 
+use super::backup::{BackupAnswer, BackupRequest};
 use super::codes::{AckMode, CacheOpKind, ErrorCode, ReplicaLog};
 use super::error::EncodeError;
+use super::fetch::{FetchAnswer, FetchRequest};
 use super::kind::Kind;
+use super::marked_records::MarkedRecords;
+use super::multi_records::{BatchAnswer, LogBatch};
 use super::payloads::Payloads;
+use super::run::RunAnswer;
+use super::shared_run::SharedRun;
 use super::text::{Credential, Text};
 use crate::ids::{CorrelationId, Generation, Offset, ShardId};
+use crate::wire::client::messages::CacheCondition;
 
 /// The shard a request is about. Empty names decode; the layers above refuse them.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -154,7 +161,31 @@ pub struct CacheOk {
     pub value: Option<Bytes>,
 }
 
-/// Any message of kinds 1 to 24.
+/// Kind 35: a conditional cache operation was judged.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConditionalOk {
+    pub correlation: CorrelationId,
+    pub applied: bool,
+    pub version: Option<u64>,
+    pub value: Option<Bytes>,
+}
+
+/// What a replica holds of one log, all of it synced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+pub struct ReplicaStatus {
+    /// First offset held.
+    pub base: u64,
+    /// One past the last record.
+    pub tail: u64,
+    /// The commit offset it knows; 0 when it knows none.
+    pub commit: u64,
+    /// The newest generation in its history: the log is a prefix of that leader's.
+    pub generation: Option<Generation>,
+    /// Where that generation starts in this replica; 0 without one.
+    pub generation_start: u64,
+}
+
+/// A message of any kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
     ForwardPublish(ForwardPublish),
@@ -180,7 +211,66 @@ pub enum Message {
     CacheOp(CacheOp),
     CacheOk(CacheOk),
     CacheError(Refusal),
+    MarkedRecords(MarkedRecords),
+    /// A cache operation that is answered with a version, and applied only if the condition holds.
+    ConditionalOp(Box<CacheOp>, Option<CacheCondition>),
+    ConditionalOk(ConditionalOk),
+    /// Asks what a replica holds; `confirm` is set by a leader that is open.
+    Status {
+        correlation: CorrelationId,
+        shard: ShardRef,
+        log: ReplicaLog,
+        confirm: bool,
+    },
+    StatusOk {
+        correlation: CorrelationId,
+        status: ReplicaStatus,
+    },
+    /// The leader has trimmed its log to this offset.
+    Trim(Bootstrap),
+    /// Asks for a broker's clocks and retention limits; `known` is the digest of the limits it last sent.
+    Survey {
+        correlation: CorrelationId,
+        known: u64,
+    },
+    SurveyOk {
+        correlation: CorrelationId,
+        report: Bytes,
+    },
+    /// The shard's stream or cache was removed, with all generations up to this one.
+    Fence {
+        correlation: CorrelationId,
+        shard: ShardRef,
+        log: ReplicaLog,
+    },
+    /// Without a batch, it asks whether the peer reads this kind.
+    MultiRecords(CorrelationId, Vec<LogBatch>),
+    /// In the order of the batches.
+    MultiRecordsOk(CorrelationId, Vec<BatchAnswer>),
+    Backup(BackupRequest),
+    BackupOk(CorrelationId, BackupAnswer),
+    Fetch(FetchRequest),
+    FetchOk(CorrelationId, FetchAnswer),
+    RunAnswer(RunAnswer),
+    SharedRun(SharedRun),
+    /// That kind with nothing but a correlation id: asks whether the peer reads it.
+    SharedRunProbe(CorrelationId),
+    /// The consumer groups of the shards that the sender leads.
+    GroupNames {
+        correlation: CorrelationId,
+        names: Bytes,
+    },
+    /// The id of the sender's data directory.
+    Directory {
+        correlation: CorrelationId,
+        storage: u64,
+        /// The directory takes the place of any other that the receiver remembers for the sender.
+        is_accepted: bool,
+    },
 }
+
+// Every request is moved as a `Message`, so a larger variant belongs in a box.
+const _: () = assert!(size_of::<Message>() == size_of::<CacheOp>());
 
 impl Message {
     /// The kind it travels as.
@@ -202,6 +292,25 @@ impl Message {
             Self::CacheOp(_) => Kind::ForwardCacheOp,
             Self::CacheOk(_) => Kind::ForwardCacheOk,
             Self::CacheError(_) => Kind::ForwardCacheError,
+            Self::MarkedRecords(m) => m.kind(),
+            Self::ConditionalOp(..) => Kind::ConditionalOp,
+            Self::ConditionalOk(_) => Kind::ConditionalOk,
+            Self::Status { .. } => Kind::Status,
+            Self::StatusOk { .. } => Kind::StatusOk,
+            Self::Trim(_) => Kind::Trim,
+            Self::Survey { .. } => Kind::Survey,
+            Self::SurveyOk { .. } => Kind::SurveyOk,
+            Self::Fence { .. } => Kind::Fence,
+            Self::MultiRecords(..) => Kind::MultiRecords,
+            Self::MultiRecordsOk(..) => Kind::MultiRecordsOk,
+            Self::Backup(_) => Kind::Backup,
+            Self::BackupOk(..) => Kind::BackupOk,
+            Self::Fetch(_) => Kind::Fetch,
+            Self::FetchOk(..) => Kind::FetchOk,
+            Self::RunAnswer(_) => Kind::RunAnswer,
+            Self::SharedRun(_) | Self::SharedRunProbe(_) => Kind::SharedRun,
+            Self::GroupNames { .. } => Kind::GroupNames,
+            Self::Directory { .. } => Kind::Directory,
         }
     }
 
@@ -209,18 +318,36 @@ impl Message {
     pub fn correlation(&self) -> CorrelationId {
         match self {
             Self::ForwardPublish(m) => m.correlation,
-            Self::ForwardPublishOk { correlation, .. } | Self::ReplicateOk { correlation, .. } => {
-                *correlation
-            }
+            Self::ForwardPublishOk { correlation, .. }
+            | Self::ReplicateOk { correlation, .. }
+            | Self::Status { correlation, .. }
+            | Self::StatusOk { correlation, .. }
+            | Self::Survey { correlation, .. }
+            | Self::SurveyOk { correlation, .. }
+            | Self::Fence { correlation, .. }
+            | Self::GroupNames { correlation, .. }
+            | Self::Directory { correlation, .. }
+            | Self::MultiRecords(correlation, _)
+            | Self::MultiRecordsOk(correlation, _)
+            | Self::BackupOk(correlation, _)
+            | Self::FetchOk(correlation, _)
+            | Self::SharedRunProbe(correlation) => *correlation,
             Self::ForwardPublishError(m) | Self::CacheError(m) => m.correlation,
             Self::NotLeader(m) => m.correlation,
             Self::Hello(m) | Self::HelloOk(m) => m.correlation,
             Self::Records(m) => m.correlation,
-            Self::Bootstrap(m) => m.correlation,
+            Self::Bootstrap(m) | Self::Trim(m) => m.correlation,
             Self::Rebuild(m) => m.correlation,
             Self::ReplicateError(m) => m.correlation,
             Self::CacheOp(m) => m.correlation,
             Self::CacheOk(m) => m.correlation,
+            Self::MarkedRecords(m) => m.records.correlation,
+            Self::ConditionalOp(m, _) => m.correlation,
+            Self::ConditionalOk(m) => m.correlation,
+            Self::Backup(m) => m.correlation,
+            Self::Fetch(m) => m.correlation,
+            Self::RunAnswer(m) => m.correlation,
+            Self::SharedRun(m) => m.correlation,
         }
     }
 
@@ -229,17 +356,7 @@ impl Message {
         match self {
             Self::ForwardPublishError(m) | Self::CacheError(m) => Some(m.code),
             Self::ReplicateError(m) => Some(m.code),
-            Self::ForwardPublish(_)
-            | Self::ForwardPublishOk { .. }
-            | Self::NotLeader(_)
-            | Self::Hello(_)
-            | Self::HelloOk(_)
-            | Self::Records(_)
-            | Self::Bootstrap(_)
-            | Self::Rebuild(_)
-            | Self::ReplicateOk { .. }
-            | Self::CacheOp(_)
-            | Self::CacheOk(_) => None,
+            _ => None,
         }
     }
 }

@@ -1,5 +1,4 @@
-//! The frames two brokers exchange: version 1 of the internal protocol. [`Message`] has kinds 1 to 24,
-//! which every peer reads; `Extension` has the later ones. The reader and [`json`] handle both.
+//! The frames two brokers exchange: version 1 of the internal protocol, and this broker's own kinds.
 //!
 //! Duty: bytes to typed messages and back, the incremental reader over a byte stream, and the
 //! classification of what cannot be read (close, refuse, wait).
@@ -19,17 +18,15 @@ mod codes;
 mod decode;
 mod encode;
 mod error;
-mod extension;
 mod fetch;
-mod handle_publish;
 mod handles;
 mod header;
 pub mod hex;
 pub mod json;
 mod kind;
+mod marked_records;
 mod marks;
 mod message;
-mod multi_publish;
 mod multi_records;
 mod multi_records_writer;
 mod payloads;
@@ -40,7 +37,11 @@ mod sides;
 mod source;
 mod text;
 
-#[doc(hidden)]
+#[cfg(test)]
+mod own_kinds_tests;
+#[cfg(test)]
+mod vector_tests;
+
 pub use backup::{BackupAnswer, BackupOp, BackupRequest};
 pub use codes::{AckMode, CacheOpKind, ErrorCode, ReplicaLog, Retry};
 pub use decode::{decode_body, decode_frame};
@@ -49,44 +50,25 @@ pub use encode::{
     records_parts, replicate_ok_frame,
 };
 pub use error::{BodyError, DecodeError, EncodeError, FatalReason, Handling};
-#[doc(hidden)]
-pub use extension::ConditionalOk;
-#[doc(hidden)]
-pub use extension::MarkedRecords;
-pub use extension::ReplicaStatus;
-#[doc(hidden)]
 pub use fetch::{FetchAnswer, FetchForm, FetchRequest};
-#[doc(hidden)]
-pub use handle_publish::{HandlePublish, HandlePublishWriter};
-#[doc(hidden)]
 pub use handles::{CredentialHandles, CredentialTable, HandleFault};
 pub use header::{CORRELATION_BYTES, HEADER_BYTES, Header, MAGIC, VERSION, correlation_of};
 pub use kind::{Family, Kind, Role};
-#[doc(hidden)]
+pub use marked_records::MarkedRecords;
 pub use marks::{Mark, Marks, MarksView, RecordRole};
 pub use message::{
-    Bootstrap, CacheOk, CacheOp, ForwardPublish, Hello, Message, NotLeader, Rebuild, Records,
-    Refusal, ReplicateRefusal, ShardRef,
+    Bootstrap, CacheOk, CacheOp, ConditionalOk, ForwardPublish, Hello, Message, NotLeader, Rebuild,
+    Records, Refusal, ReplicaStatus, ReplicateRefusal, ShardRef,
 };
-#[doc(hidden)]
-pub use multi_publish::{MultiPublish, MultiPublishWriter};
-#[doc(hidden)]
 pub use multi_records::{BatchAnswer, BatchHead, BatchInFrame, LogBatch, MAX_SHARED_BATCHES};
-#[doc(hidden)]
 pub use multi_records_writer::{BatchEncoder, EncodedBatch, MultiRecordsWriter};
 pub use payloads::{Payloads, PayloadsIter, batch_checksum};
 pub use reader::{BrokenStream, FrameReader, ReadEvent};
-#[doc(hidden)]
 pub use run::{
-    EntryAnswer, EntryOutcome, MAX_RUN_ENTRIES, OutgoingSection, Run, RunAnswer, RunEntry,
-    RunSection, run_frame,
+    EntryAnswer, EntryOutcome, MAX_RUN_ENTRIES, OutgoingSection, RunAnswer, RunEntry, RunSection,
 };
-#[doc(hidden)]
 pub use shared_run::{RunSender, SharedRun, SharedRunHead};
 pub use sides::{
     AnswerFault, Inbound, on_answer_event, on_request_event, refusal, unsupported_kind_refusal,
 };
 pub use text::{Credential, Text};
-// Public for the fuzzers.
-#[doc(hidden)]
-pub use {extension::Extension, kind::ExtensionKind, reader::Frame};

@@ -8,7 +8,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::codes::{ErrorCode, ReplicaLog};
 use super::decode::Fields;
 use super::error::BodyError;
-use super::kind::ExtensionKind;
+use super::kind::Kind;
 use super::marks::{Mark, Marks, MarksView, RecordRole, TIME_BYTES};
 use super::payloads::{COUNT_BYTES, Payloads, PayloadsIter};
 use super::source::FieldSource;
@@ -202,7 +202,7 @@ impl BatchInFrame {
     pub fn to_batch(&self, body: &Bytes) -> LogBatch {
         let section = body.slice(self.payloads_at as usize..self.marks_at as usize);
         let marks = Marks::of_frame(
-            ExtensionKind::MultiRecords,
+            Kind::MultiRecords,
             body.slice(self.marks_at as usize..self.marks_end as usize),
             self.has_times.then(|| body.slice(self.times())),
         );

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::header::{CORRELATION_BYTES, HEADER_BYTES, Header};
-use super::kind::ExtensionKind;
+use super::kind::Kind;
 use super::marks::TIME_BYTES;
 use super::multi_records::{BatchHead, LogBatch, checksum_of};
 use super::payloads::{COUNT_BYTES, PREFIX_BYTES};
@@ -123,7 +123,7 @@ impl MultiRecordsWriter {
     /// The whole frame. It is copied only if it would keep more than twice its size allocated.
     pub fn finish(mut self, correlation: CorrelationId) -> Bytes {
         let header = Header {
-            kind: ExtensionKind::MultiRecords.code(),
+            kind: Kind::MultiRecords.code(),
             length_bytes: (self.frame.len() - HEADER_BYTES) as u32,
         };
         let mut front = &mut self.frame[..];

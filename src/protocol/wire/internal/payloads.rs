@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::error::{BodyError, EncodeError};
-use super::extension::MAX_GENERATIONS;
+use super::marked_records::MAX_GENERATIONS;
 use super::marks::Marks;
 use crate::limits::{MAX_INTERNAL_BODY_BYTES, MAX_PAYLOADS};
 

@@ -15,9 +15,9 @@ use std::collections::VecDeque;
 use bytes::{Buf, Bytes};
 
 use super::error::FatalReason;
-use super::header::{CORRELATION_BYTES, HEADER_BYTES, Header, correlation_of};
-use super::kind::{ExtensionKind, Kind};
-use crate::ids::{CorrelationId, Offset};
+use super::header::{CORRELATION_BYTES, HEADER_BYTES, Header};
+use super::kind::Kind;
+use crate::ids::CorrelationId;
 use crate::limits::MAX_INTERNAL_BODY_BYTES;
 use crate::wire::pieces::join;
 
@@ -38,27 +38,6 @@ pub enum ReadEvent {
     Fatal(FatalReason),
 }
 
-/// A frame of any kind.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Frame<T = ReadEvent> {
-    /// Kinds 1 to 24, unknown kinds and fatal headers.
-    Base(T),
-    /// A whole body, at least 8 bytes long.
-    Extension { kind: ExtensionKind, body: Bytes },
-}
-
-impl Frame {
-    fn of(code: u16, body: Bytes) -> Self {
-        if let Some(kind) = Kind::from_code(code) {
-            return Self::Base(ReadEvent::Frame { kind, body });
-        }
-        match ExtensionKind::from_code(code) {
-            Some(kind) => Self::Extension { kind, body },
-            None => Self::Base(unknown(code, &body)),
-        }
-    }
-}
-
 /// The stream ended inside a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the stream ended inside a frame")]
@@ -71,7 +50,7 @@ enum State {
         have: usize,
     },
     Body {
-        kind: u16,
+        kind: Kind,
         length: usize,
         partial: Vec<u8>,
     },
@@ -123,54 +102,6 @@ impl FrameReader {
         }
     }
 
-    /// The next frame of any kind that this broker reads, or `None` until more bytes are pushed.
-    #[doc(hidden)]
-    pub fn next_frame(&mut self) -> Option<Frame> {
-        self.read(true)
-    }
-
-    /// Takes the next frame if it is a `ForwardPublishOk` that lies in one chunk, and returns its correlation id, first
-    /// offset and last offset. These answers are many, so they are read in place.
-    #[doc(hidden)]
-    #[inline]
-    pub fn next_publish_ok(&mut self) -> Option<(CorrelationId, Offset, Offset)> {
-        const BODY_BYTES: usize = 24;
-        let expected = Header {
-            kind: Kind::ForwardPublishOk.code(),
-            length_bytes: BODY_BYTES as u32,
-        };
-        let (header, rest) = self.pending.front()?.split_first_chunk::<HEADER_BYTES>()?;
-        let is_next = matches!(self.state, State::Header { have: 0, .. })
-            && *header == expected.to_bytes()
-            && self.body_limit_bytes >= expected.length_bytes;
-        let (words, _) = rest
-            .first_chunk::<BODY_BYTES>()
-            .filter(|_| is_next)?
-            .as_chunks();
-        let word = |at: usize| u64::from_be_bytes(words[at]);
-        let answer = (CorrelationId(word(0)), Offset(word(1)), Offset(word(2)));
-        consume(
-            &mut self.pending,
-            &mut self.pending_bytes,
-            HEADER_BYTES + BODY_BYTES,
-        );
-        Some(answer)
-    }
-
-    fn read(&mut self, keeps_extensions: bool) -> Option<Frame> {
-        loop {
-            let frame = match self.state {
-                State::Header { .. } => self.read_header(keeps_extensions)?.map(Frame::Base),
-                State::Body { .. } => self.read_body()?,
-                State::Skip { .. } => self.skip_body()?.map(Frame::Base),
-                State::Closed => return None,
-            };
-            if frame.is_some() {
-                return frame;
-            }
-        }
-    }
-
     /// Bytes held: chunks not looked at yet and the incomplete frame.
     pub fn buffered_bytes(&self) -> usize {
         self.pending_bytes
@@ -206,7 +137,7 @@ impl FrameReader {
 
     // The three steps return `None` for "more bytes needed", `Some(None)` for "state changed".
 
-    fn read_header(&mut self, keeps_extensions: bool) -> Option<Option<ReadEvent>> {
+    fn read_header(&mut self) -> Option<Option<ReadEvent>> {
         let State::Header { bytes, have } = &mut self.state else {
             return Some(None);
         };
@@ -225,15 +156,13 @@ impl FrameReader {
             }
         };
         let length = header.length_bytes as usize;
-        let is_kept = Kind::from_code(header.kind).is_some()
-            || (keeps_extensions && ExtensionKind::from_code(header.kind).is_some());
-        self.state = match is_kept {
-            true => State::Body {
-                kind: header.kind,
+        self.state = match Kind::from_code(header.kind) {
+            Some(kind) => State::Body {
+                kind,
                 length,
                 partial: Vec::new(),
             },
-            false => State::Skip {
+            None => State::Skip {
                 kind: header.kind,
                 left: length,
                 correlation: [0; CORRELATION_BYTES],
@@ -243,7 +172,7 @@ impl FrameReader {
         Some(None)
     }
 
-    fn read_body(&mut self) -> Option<Option<Frame>> {
+    fn read_body(&mut self) -> Option<Option<ReadEvent>> {
         let State::Body {
             kind,
             length,
@@ -257,7 +186,7 @@ impl FrameReader {
             let body = self.pending.front()?.slice(..length);
             consume(&mut self.pending, &mut self.pending_bytes, length);
             self.state = BETWEEN_FRAMES;
-            return Some(Some(Frame::of(kind, body)));
+            return Some(Some(ReadEvent::Frame { kind, body }));
         }
         let taken = self.pending_bytes.min(length - partial.len());
         if partial.capacity() - partial.len() < taken {
@@ -274,7 +203,7 @@ impl FrameReader {
         self.first_reserve_bytes = self.first_reserve_bytes.max(2 * length);
         let body = Bytes::from(std::mem::take(partial));
         self.state = BETWEEN_FRAMES;
-        Some(Some(Frame::of(kind, body)))
+        Some(Some(ReadEvent::Frame { kind, body }))
     }
 
     fn skip_body(&mut self) -> Option<Option<ReadEvent>> {
@@ -311,23 +240,23 @@ impl FrameReader {
     }
 }
 
-/// The next event, or `None` until more bytes are pushed; not fused. Kinds above 24 count as unknown.
+/// The next event, or `None` until more bytes are pushed; not fused.
 impl Iterator for FrameReader {
     type Item = ReadEvent;
 
     fn next(&mut self) -> Option<ReadEvent> {
-        Some(match self.read(false)? {
-            Frame::Base(event) => event,
-            // Only if `next_frame` has read the header.
-            Frame::Extension { kind, body } => unknown(kind.code(), &body),
-        })
+        loop {
+            let event = match self.state {
+                State::Header { .. } => self.read_header()?,
+                State::Body { .. } => self.read_body()?,
+                State::Skip { .. } => self.skip_body()?,
+                State::Closed => return None,
+            };
+            if event.is_some() {
+                return event;
+            }
+        }
     }
-}
-
-fn unknown(kind: u16, body: &[u8]) -> ReadEvent {
-    // A header that leaves no room for the id was fatal.
-    let correlation = correlation_of(body).unwrap_or_default();
-    ReadEvent::Unknown { kind, correlation }
 }
 
 /// Drops `bytes` from the front chunk, which holds at least that many.
@@ -339,48 +268,5 @@ fn consume(pending: &mut VecDeque<Bytes>, pending_bytes: &mut usize, bytes: usiz
         if chunk.is_empty() {
             pending.pop_front();
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::publish_ok_frame;
-    use super::*;
-
-    #[test]
-    fn only_a_whole_publish_answer_at_a_frame_boundary_is_read_in_place() {
-        let answer = (CorrelationId(7), Offset(8), Offset(9));
-        let frame = publish_ok_frame(answer.0, answer.1, answer.2);
-        let reader_of = |chunks: &[&[u8]]| {
-            let mut reader = FrameReader::new();
-            for chunk in chunks {
-                reader.push(Bytes::copy_from_slice(chunk));
-            }
-            reader
-        };
-        let mut reader = reader_of(&[&[frame, frame].concat()]);
-        for expected in [Some(answer), Some(answer), None] {
-            assert_eq!(reader.next_publish_ok(), expected);
-        }
-        assert_eq!(reader.buffered_bytes(), 0);
-        assert_eq!(
-            reader_of(&[&frame[..35], &frame[35..]]).next_publish_ok(),
-            None
-        );
-
-        // The body of another frame looks like such an answer.
-        let other = Header {
-            kind: Kind::ForwardCacheOk.code(),
-            length_bytes: frame.len() as u32,
-        }
-        .to_bytes();
-        assert_eq!(
-            reader_of(&[&[&other[..], &frame].concat()]).next_publish_ok(),
-            None
-        );
-        let mut reader = reader_of(&[&other]);
-        assert_eq!(reader.next(), None);
-        reader.push(Bytes::copy_from_slice(&frame));
-        assert_eq!(reader.next_publish_ok(), None);
     }
 }

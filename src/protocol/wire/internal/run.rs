@@ -1,28 +1,23 @@
-//! Kinds 0x4615 and 0x4616: a *run* of publishes under one correlation id and one credential, and its answers.
+//! The entries of a [*run*](super::shared_run), which is many publishes under one correlation id, and its answers (0x4616).
 //!
 //! Each *entry* of a run is a batch for one shard, and means the same as a publish of kind 22. An answer holds the
 //! outcomes of some entries, so that a shard that stalls holds up no other. The last answer ends the run.
 
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, BytesMut};
 
 use super::codes::ErrorCode;
 use super::decode::Fields;
-use super::encode::{header_of_code, put_prefixed, put_varint};
-use super::error::{BodyError, EncodeError};
-use super::handles::CredentialHandles;
-use super::header::HEADER_BYTES;
-use super::kind::ExtensionKind;
+use super::encode::{put_prefixed, put_varint};
+use super::error::BodyError;
 use super::payloads::{COUNT_BYTES, PREFIX_BYTES, Payloads};
 use super::source::FieldSource;
-use super::text::{Credential, Text};
+use super::text::Text;
 use crate::ids::{CorrelationId, Generation, Offset, ShardId};
 
 /// An entry's id is one byte.
 pub const MAX_RUN_ENTRIES: usize = 1 << u8::BITS;
-/// The correlation id, the length of the tenant, the handle, and the flag for the credential.
-const FIXED_HEAD_BYTES: usize = 17;
 /// An entry's id, shard and generation, unless those numbers are unusually large.
 const ENTRY_HEAD_BYTES: usize = 8;
 /// An entry's id, the code of its outcome, and its offset.
@@ -31,17 +26,6 @@ const STORED_ANSWER_BYTES: usize = 10;
 const STORED: u8 = 0;
 const REFUSED: u8 = 1;
 const REDIRECTED: u8 = 2;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Run {
-    pub correlation: CorrelationId,
-    pub tenant: Text,
-    /// An index into the QUIC stream's table of credentials.
-    pub handle: u32,
-    /// If present, it replaces the table's entries from `handle` on.
-    pub credential: Option<Credential>,
-    pub sections: Vec<RunSection>,
-}
 
 /// Consecutive entries for one stream; at least one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -140,42 +124,6 @@ impl RunSection {
     }
 }
 
-impl Run {
-    pub(super) fn decode(
-        correlation: CorrelationId,
-        fields: &mut Fields,
-    ) -> Result<Self, BodyError> {
-        let run = Self {
-            correlation,
-            tenant: fields.text("tenant_id")?,
-            handle: fields.u32("handle")?,
-            credential: fields.optional("credential_present", "credential", |fields, _| {
-                fields.credential()
-            })?,
-            sections: RunSection::decode_all(fields)?,
-        };
-        match invalid_entry_field(&run.sections) {
-            Some(field) => Err(BodyError::BadValue { field }),
-            None => Ok(run),
-        }
-    }
-
-    /// Writes what follows the frame's header.
-    pub(super) fn put(&self, out: &mut Vec<u8>) {
-        let credential = self.credential.as_ref();
-        put_head(
-            self.correlation,
-            self.tenant.as_str(),
-            self.handle,
-            credential,
-            out,
-        );
-        for section in &self.sections {
-            section.put(out);
-        }
-    }
-}
-
 /// The field that breaks a rule of entries, if one does.
 pub(super) fn invalid_entry_field(sections: &[RunSection]) -> Option<&'static str> {
     let mut previous_id = None;
@@ -189,22 +137,6 @@ pub(super) fn invalid_entry_field(sections: &[RunSection]) -> Option<&'static st
         previous_id = Some(entry.id);
     }
     None
-}
-
-fn put_head(
-    correlation: CorrelationId,
-    tenant: &str,
-    handle: u32,
-    credential: Option<&Credential>,
-    out: &mut Vec<u8>,
-) {
-    out.put_u64(correlation.0);
-    put_prefixed(tenant.as_bytes(), out);
-    out.put_u32(handle);
-    out.put_u8(credential.is_some().into());
-    if let Some(credential) = credential {
-        out.put_slice(credential.as_wire());
-    }
 }
 
 pub(super) fn put_section(names: [&str; 2], entries: &[RunEntry], out: &mut Vec<u8>) {
@@ -247,34 +179,6 @@ impl OutgoingSection {
             .sum();
         names + COUNT_BYTES + self.entries.len() * ENTRY_HEAD_BYTES + payloads
     }
-}
-
-/// The frame of a run, with a copy of its payloads. It must be sent, on the QUIC stream of `handles`.
-pub fn run_frame(
-    handles: &mut CredentialHandles,
-    correlation: CorrelationId,
-    tenant: &str,
-    credential: &Credential,
-    sections: &[OutgoingSection],
-) -> Result<Bytes, EncodeError> {
-    let handle = handles.handle_of(credential);
-    let unsent = handle.is_new.then_some(credential);
-    let likely_bytes = FIXED_HEAD_BYTES
-        + tenant.len()
-        + unsent.map_or(0, |credential| credential.as_wire().len())
-        + sections
-            .iter()
-            .map(OutgoingSection::wire_bytes)
-            .sum::<usize>();
-    let mut frame = Vec::with_capacity(HEADER_BYTES + likely_bytes);
-    frame.put_bytes(0, HEADER_BYTES);
-    put_head(correlation, tenant, handle.index, unsent, &mut frame);
-    for section in sections {
-        put_section(section.names(), &section.entries, &mut frame);
-    }
-    let header = header_of_code(ExtensionKind::Run.code(), frame.len() - HEADER_BYTES)?;
-    frame[..HEADER_BYTES].copy_from_slice(&header);
-    Ok(frame.into())
 }
 
 impl EntryAnswer {
@@ -349,9 +253,8 @@ impl RunAnswer {
         })
     }
 
-    /// Writes what follows the frame's header.
+    /// Writes what follows the correlation id.
     pub(super) fn put(&self, out: &mut BytesMut) {
-        out.put_u64(self.correlation.0);
         out.put_u8(self.is_last.into());
         out.reserve(self.entries.len() * STORED_ANSWER_BYTES);
         for entry in &self.entries {

@@ -3,7 +3,8 @@ use bytes::Bytes;
 use super::*;
 use crate::ids::{Namespace, ShardKind, StreamName, TenantId};
 use crate::wire::internal::{
-    CredentialTable, Extension, RunSender, SharedRun, SharedRunHead, hex, json,
+    Credential, CredentialHandles, CredentialTable, DecodeError, HEADER_BYTES, Kind, Message,
+    RunSender, SharedRun, SharedRunHead, decode_body, encode, hex, json,
 };
 
 const ID: CorrelationId = CorrelationId(9);
@@ -17,24 +18,28 @@ fn entry(id: u8, records: &[&str]) -> RunEntry {
     }
 }
 
-fn run_of(sections: impl IntoIterator<Item = Vec<RunEntry>>) -> Run {
+fn run_of(sections: impl IntoIterator<Item = Vec<RunEntry>>) -> SharedRun {
     let section = |entries| RunSection {
         namespace: Text::shortened("n"),
         stream: Text::shortened("s"),
         entries,
     };
-    Run {
+    SharedRun {
         correlation: ID,
         tenant: Text::shortened("t"),
-        handle: 0,
-        credential: Credential::new("k").ok(),
+        has_many_writers: false,
+        senders: vec![RunSender {
+            first_id: 0,
+            handle: 0,
+            credential: Credential::new("k").ok(),
+        }],
         sections: sections.into_iter().map(section).collect(),
     }
 }
 
 /// A run of two entries with senders that have these first ids. Only the first brings its credential.
 fn shared_run_of(first_ids: &[u8]) -> SharedRun {
-    let mut run = SharedRun::from(run_of([vec![entry(0, &["a"]), entry(2, &["b"])]]));
+    let mut run = run_of([vec![entry(0, &["a"]), entry(2, &["b"])]]);
     let credential = run.senders[0].credential.clone();
     let sender = |(index, first_id): (usize, &u8)| RunSender {
         first_id: *first_id,
@@ -70,29 +75,36 @@ fn answer() -> RunAnswer {
     }
 }
 
-fn frame_of(message: &Extension) -> Bytes {
-    message.parts().unwrap().concat().into()
+fn frame_of(message: &Message) -> Bytes {
+    encode(message).unwrap()
 }
 
-fn decode(kind: ExtensionKind, frame: &Bytes) -> Result<Extension, BodyError> {
-    Extension::decode(kind, frame.slice(HEADER_BYTES..))
+fn decode(kind: Kind, frame: &Bytes) -> Result<Message, DecodeError> {
+    decode_body(kind, frame.slice(HEADER_BYTES..))
+}
+
+fn assert_bad_value(run: SharedRun, field: &'static str) {
+    let kind = Kind::SharedRun;
+    let error = BodyError::BadValue { field };
+    let expected = DecodeError::Body {
+        kind,
+        correlation: ID,
+        error,
+    };
+    assert_eq!(
+        decode(kind, &frame_of(&Message::SharedRun(run))),
+        Err(expected)
+    );
 }
 
 #[test]
 fn a_run_and_its_answer_have_the_documented_layout() {
     let body = |message| hex::to_hex(&frame_of(&message)[HEADER_BYTES..]);
-    let run = "0000000000000009 00000001 74 00000000 01 00000001 6b \
-               00000001 6e 00000001 73 00000001 \
-               02 ac02 07 00000001 00000001 61";
-    assert_eq!(
-        body(Extension::Run(run_of([vec![entry(2, &["a"])]]))),
-        run.replace(' ', "")
-    );
     let shared = "0000000000000009 00000001 74 01 00000002 00 00 01 00000001 6b 02 ac02 00 \
                   00000001 6e 00000001 73 00000002 \
                   00 ac02 07 00000001 00000001 61 02 ac02 07 00000001 00000001 62";
     assert_eq!(
-        body(Extension::SharedRun(shared_run_of(&[0, 2]))),
+        body(Message::SharedRun(shared_run_of(&[0, 2]))),
         shared.replace(' ', "")
     );
     let overload = ErrorCode::Overload.code();
@@ -101,7 +113,7 @@ fn a_run_and_its_answer_have_the_documented_layout() {
          02 02 00000001 62 0000000000000008"
     );
     assert_eq!(
-        body(Extension::RunAnswer(answer())),
+        body(Message::RunAnswer(answer())),
         expected.replace(' ', "")
     );
 }
@@ -113,14 +125,10 @@ fn runs_and_answers_round_trip_as_frames_and_as_json() {
         vec![entry(255, &["c"])],
     ]);
     for (kind, message) in [
-        (ExtensionKind::Run, Extension::RunProbe(ID)),
-        (ExtensionKind::Run, Extension::Run(run)),
-        (ExtensionKind::SharedRun, Extension::SharedRunProbe(ID)),
-        (
-            ExtensionKind::SharedRun,
-            Extension::SharedRun(shared_run_of(&[0, 2])),
-        ),
-        (ExtensionKind::RunAnswer, Extension::RunAnswer(answer())),
+        (Kind::SharedRun, Message::SharedRun(run)),
+        (Kind::SharedRun, Message::SharedRunProbe(ID)),
+        (Kind::SharedRun, Message::SharedRun(shared_run_of(&[0, 2]))),
+        (Kind::RunAnswer, Message::RunAnswer(answer())),
     ] {
         let frame = frame_of(&message);
         for end in HEADER_BYTES..frame.len() {
@@ -141,9 +149,7 @@ fn a_run_whose_entries_could_not_be_told_apart_or_answered_does_not_decode() {
         (vec![vec![entry(0, &[])]], "payloads"),
         (vec![vec![]], "count"),
     ] {
-        let frame = frame_of(&Extension::Run(run_of(sections)));
-        let decoded = decode(ExtensionKind::Run, &frame);
-        assert_eq!(decoded, Err(BodyError::BadValue { field }));
+        assert_bad_value(run_of(sections), field);
     }
 }
 
@@ -155,9 +161,7 @@ fn a_shared_run_that_leaves_the_sender_of_an_entry_in_doubt_does_not_decode() {
         (&[0, 0], "first_id"),
         (&[0, 2, 1], "first_id"),
     ] {
-        let frame = frame_of(&Extension::SharedRun(shared_run_of(first_ids)));
-        let decoded = decode(ExtensionKind::SharedRun, &frame);
-        assert_eq!(decoded, Err(BodyError::BadValue { field }));
+        assert_bad_value(shared_run_of(first_ids), field);
     }
 }
 
@@ -172,8 +176,7 @@ fn the_receiver_of_shared_runs_finds_each_credential_of_more_than_its_table_hold
         let senders = credentials.iter().enumerate();
         let senders = senders.map(|(id, credential)| (id as u8, credential));
         let frame = SharedRunHead::new(ID, "t", false).frame(&mut sender, senders, &[]);
-        let Ok(Extension::SharedRun(run)) = decode(ExtensionKind::SharedRun, &frame.unwrap())
-        else {
+        let Ok(Message::SharedRun(run)) = decode(Kind::SharedRun, &frame.unwrap()) else {
             panic!("the frame is no shared run");
         };
         let look_up =
@@ -221,19 +224,13 @@ fn a_sender_writes_the_same_frame_and_each_credential_once() {
         entries: entries.clone(),
     }];
     let mut sender = CredentialHandles::default();
-    let mut receiver = CredentialTable::default();
     for (token, handle, is_sent) in [("one", 0, true), ("two", 1, true), ("one", 0, false)] {
         let credential = Credential::new(token).unwrap();
-        let run = Run {
-            handle,
-            credential: is_sent.then(|| credential.clone()),
-            ..run_of([entries.clone()])
-        };
-        let frame = run_frame(&mut sender, ID, "t", &credential, &sections).unwrap();
-        assert_eq!(frame, frame_of(&Extension::Run(run.clone())));
-        assert_eq!(
-            receiver.look_up(run.handle, run.credential),
-            Ok(&credential)
-        );
+        let mut run = run_of([entries.clone()]);
+        run.senders[0].handle = handle;
+        run.senders[0].credential = is_sent.then(|| credential.clone());
+        let senders = [(0, &credential)].into_iter();
+        let frame = SharedRunHead::new(ID, "t", false).frame(&mut sender, senders, &sections);
+        assert_eq!(frame, Ok(frame_of(&Message::SharedRun(run))));
     }
 }

@@ -1,18 +1,17 @@
-//! Kind 0x4617: a [run](super::run) whose entries come from several clients, each with a credential of its own.
+//! Kind 0x4617: a run whose [entries](super::run) come from the clients of one tenant, each with a credential of its own.
 //!
-//! It has the sections of kind 0x4615 and gets the same answers. In place of one credential it lists *senders*: each names
-//! the credential of the entries from its first id up to the next sender's.
+//! The frame lists these *senders*: each names the credential of the entries from its first id up to the next sender's.
 
 use bytes::{BufMut, Bytes};
 
 use super::decode::Fields;
-use super::encode::{header_of_code, put_prefixed, put_varint};
+use super::encode::{header, put_prefixed, put_varint};
 use super::error::{BodyError, EncodeError};
 use super::handles::CredentialHandles;
 use super::header::HEADER_BYTES;
-use super::kind::ExtensionKind;
+use super::kind::Kind;
 use super::run::{
-    MAX_RUN_ENTRIES, OutgoingSection, Run, RunSection, invalid_entry_field, put_section, read_id,
+    MAX_RUN_ENTRIES, OutgoingSection, RunSection, invalid_entry_field, put_section, read_id,
 };
 use super::source::FieldSource;
 use super::text::{Credential, Text};
@@ -24,7 +23,6 @@ const FIXED_HEAD_BYTES: usize = 17;
 const SENDER_BYTES: usize = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SharedRun {
     pub correlation: CorrelationId,
     pub tenant: Text,
@@ -36,30 +34,12 @@ pub struct SharedRun {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RunSender {
     pub first_id: u8,
     /// An index into the QUIC stream's table of credentials, as the senders before this one have left it.
     pub handle: u32,
     /// If present, it replaces the table's entries from `handle` on.
     pub credential: Option<Credential>,
-}
-
-impl From<Run> for SharedRun {
-    fn from(run: Run) -> Self {
-        let sender = RunSender {
-            first_id: 0,
-            handle: run.handle,
-            credential: run.credential,
-        };
-        Self {
-            correlation: run.correlation,
-            tenant: run.tenant,
-            has_many_writers: false,
-            senders: vec![sender],
-            sections: run.sections,
-        }
-    }
 }
 
 impl RunSender {
@@ -112,21 +92,23 @@ impl SharedRun {
         invalid_entry_field(&self.sections)
     }
 
-    /// Writes what follows the frame's header.
-    pub(super) fn put(&self, out: &mut Vec<u8>) {
+    /// What follows the correlation id.
+    pub(super) fn fields(&self) -> Vec<u8> {
+        let mut out = Vec::new();
         let head = SharedRunHead {
             correlation: self.correlation,
             tenant: self.tenant.as_str(),
             has_many_writers: self.has_many_writers,
         };
-        head.put(self.senders.len(), out);
+        head.put(self.senders.len(), &mut out);
         for sender in &self.senders {
             let credential = sender.credential.as_ref();
-            put_sender(sender.first_id, sender.handle, credential, out);
+            put_sender(sender.first_id, sender.handle, credential, &mut out);
         }
         for section in &self.sections {
-            section.put(out);
+            section.put(&mut out);
         }
+        out
     }
 }
 
@@ -148,7 +130,6 @@ impl<'a> SharedRunHead<'a> {
     }
 
     fn put(self, senders: usize, out: &mut Vec<u8>) {
-        out.put_u64(self.correlation.0);
         put_prefixed(self.tenant.as_bytes(), out);
         out.put_u8(self.has_many_writers.into());
         out.put_u32(senders as u32);
@@ -166,6 +147,7 @@ impl<'a> SharedRunHead<'a> {
         let section_bytes: usize = sections.iter().map(OutgoingSection::wire_bytes).sum();
         let mut frame = Vec::with_capacity(HEADER_BYTES + head_bytes + section_bytes);
         frame.put_bytes(0, HEADER_BYTES);
+        frame.put_u64(self.correlation.0);
         self.put(senders.len(), &mut frame);
         for (first_id, credential) in senders {
             let handle = handles.handle_of(credential);
@@ -175,7 +157,7 @@ impl<'a> SharedRunHead<'a> {
         for section in sections {
             put_section(section.names(), &section.entries, &mut frame);
         }
-        let header = header_of_code(ExtensionKind::SharedRun.code(), frame.len() - HEADER_BYTES)?;
+        let header = header(Kind::SharedRun, frame.len() - HEADER_BYTES)?;
         frame[..HEADER_BYTES].copy_from_slice(&header);
         Ok(frame.into())
     }

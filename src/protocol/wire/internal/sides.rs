@@ -8,7 +8,7 @@ use super::decode::decode_body;
 use super::error::{DecodeError, FatalReason};
 use super::kind::{Family, Kind, Role};
 use super::message::{Message, Refusal, ReplicateRefusal};
-use super::reader::{Frame, ReadEvent};
+use super::reader::ReadEvent;
 use super::text::Text;
 use crate::ids::{CorrelationId, Offset};
 
@@ -44,20 +44,6 @@ pub fn on_request_event(event: ReadEvent) -> Inbound {
                 },
             },
         },
-    }
-}
-
-impl Frame {
-    /// [`on_request_event`] for any kind. An answer is dropped without being decoded.
-    #[inline]
-    pub fn into_inbound(self) -> Frame<Inbound> {
-        match self {
-            Self::Base(event) => Frame::Base(on_request_event(event)),
-            Self::Extension { kind, body } => match kind.base().role() {
-                Role::Request => Frame::Extension { kind, body },
-                Role::Answer => Frame::Base(Inbound::StrayAnswer { kind: kind.base() }),
-            },
-        }
     }
 }
 
@@ -106,12 +92,15 @@ impl Message {
             Self::ReplicateError(_) => matches!(family, Family::Replication | Family::Handshake),
             Self::CacheOk(_) => family == Family::Cache,
             Self::CacheError(_) => matches!(family, Family::Cache | Family::Handshake),
-            Self::ForwardPublish(_)
-            | Self::Hello(_)
-            | Self::Records(_)
-            | Self::Bootstrap(_)
-            | Self::Rebuild(_)
-            | Self::CacheOp(_) => false,
+            Self::ConditionalOk(_) => request == Kind::ConditionalOp,
+            Self::StatusOk { .. } => request == Kind::Status,
+            Self::SurveyOk { .. } => request == Kind::Survey,
+            Self::MultiRecordsOk(..) => request == Kind::MultiRecords,
+            Self::RunAnswer(_) => request == Kind::SharedRun,
+            Self::BackupOk(..) => request == Kind::Backup,
+            Self::FetchOk(..) => request == Kind::Fetch,
+            // A request answers nothing.
+            _ => false,
         }
     }
 }

@@ -3,14 +3,15 @@
 use bytes::Bytes;
 
 use super::{
-    AckMode, BodyError, Bootstrap, CacheOk, CacheOp, CacheOpKind, Credential, ErrorCode,
-    ForwardPublish, Hello, Kind, Message, NotLeader, Payloads, Rebuild, Records, Refusal,
-    ReplicaLog, ReplicateRefusal, ShardRef, Text,
+    AckMode, BackupAnswer, BackupRequest, BatchAnswer, BodyError, Bootstrap, CacheOk, CacheOp,
+    CacheOpKind, ConditionalOk, Credential, ErrorCode, FetchAnswer, FetchRequest, ForwardPublish,
+    Hello, Kind, LogBatch, MarkedRecords, Message, NotLeader, Payloads, Rebuild, Records, Refusal,
+    ReplicaLog, ReplicaStatus, ReplicateRefusal, RunAnswer, ShardRef, SharedRun, Text,
 };
 use crate::ids::{CorrelationId, Generation, Offset};
 
 /// A body, which yields its fields in order, or a JSON object, which yields them by name.
-pub(super) trait FieldSource {
+pub(super) trait FieldSource: Sized {
     type Error;
 
     fn u64(&mut self, field: &'static str) -> Result<u64, Self::Error>;
@@ -32,6 +33,19 @@ pub(super) trait FieldSource {
         from_code: impl Fn(u8) -> Option<T>,
         unknown: impl Fn(u8) -> BodyError,
     ) -> Result<T, Self::Error>;
+
+    // The JSON form of these parts does not follow the frame field by field.
+    fn marked_records(
+        &mut self,
+        kind: Kind,
+        correlation: CorrelationId,
+    ) -> Result<MarkedRecords, Self::Error>;
+    fn conditional_op(&mut self, correlation: CorrelationId) -> Result<Message, Self::Error>;
+    /// `None` for a probe.
+    fn shared_run(&mut self, correlation: CorrelationId) -> Result<Option<SharedRun>, Self::Error>;
+    fn run_answer(&mut self, correlation: CorrelationId) -> Result<RunAnswer, Self::Error>;
+    fn log_batches(&mut self) -> Result<Vec<LogBatch>, Self::Error>;
+    fn batch_answers(&mut self) -> Result<Vec<BatchAnswer>, Self::Error>;
 
     fn optional<T>(
         &mut self,
@@ -111,6 +125,76 @@ pub(super) trait FieldSource {
                 value: self.optional("present", "value", Self::bytes)?,
             })),
             Kind::ForwardCacheError => self.refusal(correlation).map(Message::CacheError),
+            Kind::MarkedRecords
+            | Kind::CommittedRecords
+            | Kind::LabelledRecords
+            | Kind::TimedRecords => self
+                .marked_records(kind, correlation)
+                .map(Message::MarkedRecords),
+            Kind::ConditionalOp => self.conditional_op(correlation),
+            Kind::ConditionalOk => Ok(Message::ConditionalOk(ConditionalOk {
+                correlation,
+                applied: self.flag("applied")?,
+                version: self.optional("version_present", "version", Self::u64)?,
+                value: self.optional("present", "value", Self::bytes)?,
+            })),
+            Kind::Status => Ok(Message::Status {
+                correlation,
+                shard: self.shard_ref()?,
+                log: self.log()?,
+                confirm: self.flag("confirm")?,
+            }),
+            Kind::StatusOk => Ok(Message::StatusOk {
+                correlation,
+                status: ReplicaStatus {
+                    base: self.u64("base_offset")?,
+                    tail: self.u64("log_end")?,
+                    commit: self.u64("commit_offset")?,
+                    generation_start: self.u64("generation_start")?,
+                    generation: self
+                        .optional("present", "generation", Self::u64)?
+                        .map(Generation),
+                },
+            }),
+            Kind::Trim => Ok(Message::Trim(Bootstrap {
+                correlation,
+                shard: self.shard_ref()?,
+                log: self.log()?,
+                base_offset: self.offset("base_offset")?,
+            })),
+            Kind::Survey => Ok(Message::Survey {
+                correlation,
+                known: self.u64("known")?,
+            }),
+            Kind::SurveyOk => Ok(Message::SurveyOk {
+                correlation,
+                report: self.bytes("report")?,
+            }),
+            Kind::GroupNames => Ok(Message::GroupNames {
+                correlation,
+                names: self.bytes("names")?,
+            }),
+            Kind::Directory => Ok(Message::Directory {
+                correlation,
+                storage: self.u64("storage")?,
+                is_accepted: self.flag("accepted")?,
+            }),
+            Kind::Fence => Ok(Message::Fence {
+                correlation,
+                shard: self.shard_ref()?,
+                log: self.log()?,
+            }),
+            Kind::Backup => Ok(Message::Backup(BackupRequest::read(correlation, self)?)),
+            Kind::BackupOk => Ok(Message::BackupOk(correlation, BackupAnswer::read(self)?)),
+            Kind::Fetch => Ok(Message::Fetch(FetchRequest::read(correlation, self)?)),
+            Kind::FetchOk => Ok(Message::FetchOk(correlation, FetchAnswer::read(self)?)),
+            Kind::SharedRun => Ok(match self.shared_run(correlation)? {
+                Some(run) => Message::SharedRun(run),
+                None => Message::SharedRunProbe(correlation),
+            }),
+            Kind::RunAnswer => self.run_answer(correlation).map(Message::RunAnswer),
+            Kind::MultiRecords => Ok(Message::MultiRecords(correlation, self.log_batches()?)),
+            Kind::MultiRecordsOk => Ok(Message::MultiRecordsOk(correlation, self.batch_answers()?)),
         }
     }
 

@@ -16,8 +16,8 @@ use felix_uring_catalog::NodeInfo;
 use felix_uring_catalog::guard::DirectoryAnswer;
 use felix_uring_protocol::ids::{CorrelationId, Generation, NodeId, ShardId, ShardKind};
 use felix_uring_protocol::wire::internal::{
-    AckMode, CacheOp, CacheOpKind, ErrorCode, Extension, ForwardPublish, FrameReader, Hello,
-    Message, Payloads, ShardRef, Text, encode, on_answer_event,
+    AckMode, CacheOp, CacheOpKind, ErrorCode, ForwardPublish, FrameReader, Hello, Message,
+    Payloads, ShardRef, Text, encode, on_answer_event,
 };
 use quinn_proto::{
     Connection, ConnectionError, DatagramEvent, Dir, Endpoint, Event, StreamId, WriteError,
@@ -55,7 +55,7 @@ pub(super) struct Questions {
     pub from: IpAddr,
     pub tls: Arc<rustls::ClientConfig>,
     /// The announcement of the data directory, if this broker leads unreplicated shards.
-    pub directory: Option<Extension>,
+    pub directory: Option<Message>,
     pub shards: Vec<ShardId>,
 }
 
@@ -155,8 +155,7 @@ impl Inquiry {
             ));
         }
         if let Some(announcement) = &self.questions.directory {
-            let frame = announcement.parts()?.concat();
-            *directory = match link.exchange(stream, &[frame.into()])?[0].error_code() {
+            *directory = match link.exchange(stream, &[encode(announcement)?])?[0].error_code() {
                 None => DirectoryAnswer::Remembered,
                 Some(ErrorCode::LogConflict) => DirectoryAnswer::KnowsAnother,
                 Some(

@@ -12,7 +12,7 @@ use felix_uring_catalog::guard::{Guard, Identity};
 use felix_uring_catalog::{Catalog, CatalogErrors, CatalogFile, CatalogWatch};
 use felix_uring_machines::MonoTime;
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use felix_uring_protocol::wire::internal::Extension;
+use felix_uring_protocol::wire::internal::Message;
 use storage_uring::RecoveredSet;
 
 use super::join::{ANNOUNCEMENT, Answer, Questions, Survey};
@@ -241,7 +241,7 @@ impl CatalogKeeper {
 
     fn start_survey(&self, catalog: &Catalog) -> Survey {
         let untold = self.guard.untold(catalog);
-        let directory = (!untold.is_empty()).then(|| Extension::Directory {
+        let directory = (!untold.is_empty()).then(|| Message::Directory {
             correlation: ANNOUNCEMENT,
             storage: self.storage.0,
             is_accepted: self.guard.is_accepted(),

@@ -17,9 +17,7 @@ use felix_uring_machines::replication::leader::{Answered, OpeningPhase};
 use felix_uring_machines::replication::types::is_main;
 use felix_uring_machines::shares::Tenant;
 use felix_uring_protocol::ids::{CorrelationId, NodeId, ShardId};
-use felix_uring_protocol::wire::internal::{
-    BatchAnswer, Extension, ExtensionKind, MAX_SHARED_BATCHES, MultiRecordsWriter,
-};
+use felix_uring_protocol::wire::internal::{BatchAnswer, MAX_SHARED_BATCHES, MultiRecordsWriter};
 
 use super::Leader;
 use super::report::outcome_label;
@@ -387,12 +385,9 @@ impl Leader {
 }
 
 /// `None` unless this is the answer to a frame of several batches.
-pub(crate) fn batch_answers(result: &SendResult<PeerReply>) -> Option<Vec<BatchAnswer>> {
-    let SendResult::Ok(PeerReply::Cached(Some(body))) = result else {
-        return None;
-    };
-    match Extension::decode(ExtensionKind::MultiRecordsOk, body.clone()) {
-        Ok(Extension::MultiRecordsOk(_, answers)) => Some(answers),
+fn batch_answers(result: &SendResult<PeerReply>) -> Option<&[BatchAnswer]> {
+    match result {
+        SendResult::Ok(PeerReply::Batches(answers)) => Some(answers),
         _ => None,
     }
 }

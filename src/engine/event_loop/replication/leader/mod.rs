@@ -55,7 +55,7 @@ use crate::shared::ShardFailure;
 use crate::throttle::Throttle;
 
 pub(crate) use commit::{Leading, refusal};
-pub(crate) use frames::{FRAME_COST_BYTES, Outgoing, batch_answers};
+pub(crate) use frames::{FRAME_COST_BYTES, Outgoing};
 pub(crate) use report::LeaderTally;
 pub(crate) use shard_state::state_of;
 pub(crate) use ship::LinkState;

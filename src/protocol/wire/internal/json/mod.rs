@@ -4,8 +4,10 @@
 //! (many JSON readers lose precision past 2^53), smaller numbers and enumerations JSON numbers by
 //! their wire value, an absent value `null`. Not on any data path.
 
-mod extension;
+mod records;
 mod run;
+
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
@@ -13,15 +15,16 @@ use serde_json::{Map, Value, json};
 use super::codes::ErrorCode;
 use super::decode::decode_frame;
 use super::encode::encode;
-use super::error::{BodyError, DecodeError, EncodeError};
-use super::extension::Extension;
-use super::header::HEADER_BYTES;
+use super::error::{BodyError, EncodeError};
 use super::hex::{HexError, from_hex, to_hex};
-use super::kind::{ExtensionKind, Kind};
-use super::message::{Message, Records, ShardRef};
+use super::kind::Kind;
+use super::message::{CacheOp, Message, Records, ShardRef};
 use super::payloads::Payloads;
 use super::source::FieldSource;
 use super::text::{Credential, Text};
+use super::{BatchAnswer, LogBatch, MAX_SHARED_BATCHES, MarkedRecords, RunAnswer, SharedRun};
+use crate::ids::CorrelationId;
+use crate::wire::client::messages::CacheCondition;
 
 /// One frame in hex to one JSON object: `{"ok":true,"kind":..,"message":{..}}`, with
 /// `checksum_ok` on records frames, or `{"ok":false,"error":..,"handling":..,"detail":..}`. A
@@ -31,40 +34,26 @@ pub fn decode_line(line: &str) -> Value {
         Ok(frame) => Bytes::from(frame),
         Err(error) => return LineError::from(error).to_json(),
     };
-    let error = match decode_frame(frame.clone()) {
-        Ok(message) => {
-            let records = match &message {
-                Message::Records(records) => Some(records),
-                _ => None,
-            };
-            return decoded(message.kind().code(), message_to_json(&message), records);
+    let message = match decode_frame(frame) {
+        Ok(message) => message,
+        Err(error) => {
+            return json!({
+                "ok": false,
+                "error": error.name(),
+                "handling": error.handling().name(),
+                "correlation_id": error.correlation().map(|id| id.to_string()),
+                "detail": error.to_string(),
+            });
         }
-        Err(error) => error,
     };
-    if let DecodeError::UnknownKind { kind, correlation } = error
-        && let Some(kind) = ExtensionKind::from_code(kind)
+    let kind = message.kind().code();
+    let mut object = json!({"ok": true, "kind": kind, "message": message_to_json(&message)});
+    if let Message::Records(records) | Message::MarkedRecords(MarkedRecords { records, .. }) =
+        &message
     {
-        return extension::decode(kind, correlation, frame.slice(HEADER_BYTES..));
-    }
-    refused(error, error.to_string())
-}
-
-fn decoded(kind: u16, message: Value, records: Option<&Records>) -> Value {
-    let mut object = json!({"ok": true, "kind": kind, "message": message});
-    if let Some(records) = records {
         object["checksum_ok"] = json!(records.checksum == records.payloads.batch_checksum());
     }
     object
-}
-
-fn refused(error: DecodeError, detail: String) -> Value {
-    json!({
-        "ok": false,
-        "error": error.name(),
-        "handling": error.handling().name(),
-        "correlation_id": error.correlation().map(|id| id.to_string()),
-        "detail": detail,
-    })
 }
 
 /// One `{"kind":N,"message":{..}}` line to one frame in hex.
@@ -73,10 +62,6 @@ pub fn encode_line(line: &str) -> Result<String, LineError> {
         serde_json::from_str(line).map_err(|error| LineError::NotJson(error.to_string()))?;
     let line = Object::of(&value, "line")?;
     let kind = line.number::<u16>("kind")?;
-    if let Some(kind) = ExtensionKind::from_code(kind) {
-        let message = Extension::read(kind, &mut line.object("message")?)?;
-        return Ok(to_hex(&message.parts()?.concat()));
-    }
     let kind = Kind::from_code(kind).ok_or(LineError::UnknownKind(kind))?;
     let mut fields = line.object("message")?;
     let correlation = fields.correlation()?;
@@ -158,12 +143,8 @@ fn message_to_json(message: &Message) -> Value {
         Message::Hello(m) | Message::HelloOk(m) => json!({
             "node_id": m.node_id.as_str(),
         }),
-        Message::Records(m) => json!({
-            "shard": shard_to_json(&m.shard),
-            "first_offset": m.first_offset.to_string(),
-            "checksum": m.checksum.to_string(),
-            "payloads": payloads_to_json(&m.payloads),
-        }),
+        Message::Records(m) => records_to_json(m),
+        Message::MarkedRecords(m) => records::marked_to_json(m),
         Message::Bootstrap(m) => json!({
             "shard": shard_to_json(&m.shard),
             "base_offset": m.base_offset.to_string(),
@@ -181,22 +162,125 @@ fn message_to_json(message: &Message) -> Value {
             "expected_offset": m.expected_offset.to_string(),
             "detail": m.detail.as_str(),
         }),
-        Message::CacheOp(m) => with_credential(
-            json!({
-                "shard": shard_to_json(&m.shard),
-                "op": m.op.code(),
-                "key": m.key.as_str(),
-                "ttl_ms": m.ttl_ms.to_string(),
-                "value": to_hex(&m.value),
-            }),
-            m.credential.as_ref(),
-        ),
+        Message::CacheOp(m) => cache_op_to_json(m),
         Message::CacheOk(m) => json!({
             "value": m.value.as_ref().map(|value| to_hex(value)),
         }),
+        Message::ConditionalOp(op, condition) => {
+            let mut object = cache_op_to_json(op);
+            object["credential"] = json!(op.credential.as_ref().map_or("", Credential::as_str));
+            object["condition"] = match condition {
+                None => json!({"type": "unconditional"}),
+                Some(CacheCondition::Absent) => json!({"type": "absent"}),
+                Some(CacheCondition::Version(it)) => {
+                    json!({"type": "version", "version": it.to_string()})
+                }
+            };
+            object
+        }
+        Message::ConditionalOk(m) => json!({
+            "applied": m.applied,
+            "version": m.version.map(|it| it.to_string()),
+            "value": m.value.as_deref().map(to_hex),
+        }),
+        Message::Status {
+            shard,
+            log,
+            confirm,
+            ..
+        } => json!({"shard": shard_to_json(shard), "log": log.code(), "confirm": confirm}),
+        Message::StatusOk { status, .. } => json!({
+            "base_offset": status.base.to_string(),
+            "log_end": status.tail.to_string(),
+            "commit_offset": status.commit.to_string(),
+            "generation_start": status.generation_start.to_string(),
+            "generation": status.generation.map(|it| it.to_string()),
+        }),
+        Message::Trim(m) => json!({
+            "shard": shard_to_json(&m.shard),
+            "log": m.log.code(),
+            "base_offset": m.base_offset.to_string(),
+        }),
+        Message::Survey { known, .. } => json!({"known": known.to_string()}),
+        Message::SurveyOk { report, .. } => json!({"report": to_hex(report)}),
+        Message::GroupNames { names, .. } => json!({"names": to_hex(names)}),
+        Message::Directory {
+            storage,
+            is_accepted,
+            ..
+        } => json!({"storage": storage.to_string(), "accepted": is_accepted}),
+        Message::Fence { shard, log, .. } => {
+            json!({"shard": shard_to_json(shard), "log": log.code()})
+        }
+        Message::Backup(m) => json!({
+            "shard": shard_to_json(&m.shard),
+            "log": m.log.code(),
+            "op": m.op.code(),
+            "offset": m.offset.to_string(),
+            "argument": m.argument.to_string(),
+            "data": to_hex(&m.data),
+        }),
+        Message::BackupOk(_, m) => json!({
+            "base_offset": m.base.to_string(),
+            "log_end": m.end.to_string(),
+            "data": to_hex(&m.data),
+        }),
+        Message::Fetch(m) => json!({
+            "shard": shard_to_json(&m.shard),
+            "log": m.log.code(),
+            "form": m.form.code(),
+            "from": m.from.to_string(),
+            "end": m.end.to_string(),
+        }),
+        Message::FetchOk(_, m) => json!({
+            "generation": m.generation.to_string(),
+            "base_offset": m.base.to_string(),
+            "log_end": m.tail.to_string(),
+            "commit_offset": m.commit.to_string(),
+            "next_offset": m.next.to_string(),
+            "damaged": m.is_damaged,
+            "unreadable": m.is_unreadable,
+            "matched_offset": m.matched.map(|it| it.to_string()),
+            "record_generation": m.writer.map(|it| it.to_string()),
+            "data": to_hex(&m.data),
+        }),
+        Message::MultiRecords(_, batches) => {
+            json!({"batches": Value::from_iter(batches.iter().map(records::batch_to_json))})
+        }
+        Message::MultiRecordsOk(_, answers) => json!({
+            "answers": Value::from_iter(answers.iter().map(|it| json!({
+                "code": it.refusal.map(|it| it.code()),
+                "offset": it.offset.to_string(),
+            }))),
+        }),
+        Message::SharedRun(m) => run::to_json(m),
+        Message::SharedRunProbe(_) => json!({"sections": null}),
+        Message::RunAnswer(m) => run::answer_to_json(m),
     };
     object["correlation_id"] = json!(message.correlation().to_string());
     object
+}
+
+fn records_to_json(m: &Records) -> Value {
+    json!({
+        "shard": shard_to_json(&m.shard),
+        "first_offset": m.first_offset.to_string(),
+        "checksum": m.checksum.to_string(),
+        "payloads": payloads_to_json(&m.payloads),
+    })
+}
+
+fn cache_op_to_json(m: &CacheOp) -> Value {
+    with_credential(
+        json!({
+            "shard": shard_to_json(&m.shard),
+            "op": m.op.code(),
+            "key": m.key.as_str(),
+            "ttl_ms": m.ttl_ms.to_string(),
+            "value": to_hex(&m.value),
+        }),
+        m.credential.as_ref(),
+    )
 }
 
 fn with_credential(mut message: Value, credential: Option<&Credential>) -> Value {
@@ -249,6 +333,22 @@ impl<'a> Object<'a> {
 
     fn str(&self, field: &'static str) -> Result<&'a str, LineError> {
         self.field(field)?.as_str().ok_or(wrong(field, "a string"))
+    }
+
+    fn list(&self, field: &'static str, len: RangeInclusive<usize>) -> Result<&[Value], LineError> {
+        match self.field(field)? {
+            Value::Array(list) if len.contains(&list.len()) => Ok(list),
+            _ => Err(wrong(field, "a list of a length that the frame allows")),
+        }
+    }
+
+    fn condition(&self) -> Result<Option<CacheCondition>, LineError> {
+        match self.str("type")? {
+            "unconditional" => Ok(None),
+            "absent" => Ok(Some(CacheCondition::Absent)),
+            "version" => Ok(Some(CacheCondition::Version(self.number("version")?))),
+            _ => Err(wrong("type", "unconditional, absent or version")),
+        }
     }
 
     /// A number, as itself or as a decimal string.
@@ -330,5 +430,45 @@ impl FieldSource for Object<'_> {
 
     fn shard_ref(&mut self) -> Result<ShardRef, LineError> {
         self.object("shard")?.shard_fields()
+    }
+
+    fn marked_records(
+        &mut self,
+        kind: Kind,
+        correlation: CorrelationId,
+    ) -> Result<MarkedRecords, LineError> {
+        self.records_with_marks(kind, correlation)
+    }
+
+    fn conditional_op(&mut self, correlation: CorrelationId) -> Result<Message, LineError> {
+        let mut op = self.bare_cache_op(correlation)?;
+        let credential = Some(self.str("credential")?).filter(|it| !it.is_empty());
+        op.credential = credential.map(Credential::new).transpose()?;
+        let condition = self.object("condition")?.condition()?;
+        Ok(Message::ConditionalOp(Box::new(op), condition))
+    }
+
+    fn shared_run(&mut self, correlation: CorrelationId) -> Result<Option<SharedRun>, LineError> {
+        self.optional("sections_present", "sections", |object, _| {
+            run::from_json(correlation, object)
+        })
+    }
+
+    fn run_answer(&mut self, correlation: CorrelationId) -> Result<RunAnswer, LineError> {
+        run::answer_from_json(correlation, self)
+    }
+
+    fn log_batches(&mut self) -> Result<Vec<LogBatch>, LineError> {
+        let read = |batch| Object::of(batch, "batches")?.log_batch();
+        let batches = self.list("batches", 0..=MAX_SHARED_BATCHES)?;
+        batches.iter().map(read).collect()
+    }
+
+    fn batch_answers(&mut self) -> Result<Vec<BatchAnswer>, LineError> {
+        let read = |it| BatchAnswer::read(&mut Object::of(it, "answers")?);
+        self.list("answers", 0..=MAX_SHARED_BATCHES)?
+            .iter()
+            .map(read)
+            .collect()
     }
 }

@@ -7,20 +7,11 @@ use crate::ids::CorrelationId;
 use crate::wire::internal::run::{invalid_entry_field, read_id};
 use crate::wire::internal::source::FieldSource;
 use crate::wire::internal::{
-    Credential, EntryAnswer, EntryOutcome, MAX_RUN_ENTRIES, Run, RunAnswer, RunEntry, RunSection,
+    Credential, EntryAnswer, EntryOutcome, MAX_RUN_ENTRIES, RunAnswer, RunEntry, RunSection,
     RunSender, SharedRun,
 };
 
-pub(super) fn to_json(run: &Run) -> Value {
-    json!({
-        "tenant_id": run.tenant.as_str(),
-        "handle": run.handle,
-        "credential": run.credential.as_ref().map(Credential::as_str),
-        "sections": Value::from_iter(run.sections.iter().map(section_to_json)),
-    })
-}
-
-pub(super) fn shared_to_json(run: &SharedRun) -> Value {
+pub(super) fn to_json(run: &SharedRun) -> Value {
     let sender_to_json = |sender: &RunSender| {
         json!({
             "first_id": sender.first_id,
@@ -77,19 +68,6 @@ pub(super) fn answer_to_json(answer: &RunAnswer) -> Value {
 }
 
 pub(super) fn from_json(
-    correlation: CorrelationId,
-    object: &mut Object<'_>,
-) -> Result<Run, LineError> {
-    Ok(Run {
-        correlation,
-        sections: sections_from_json(object)?,
-        tenant: object.text("tenant_id")?,
-        handle: object.u32("handle")?,
-        credential: credential_from_json(object)?,
-    })
-}
-
-pub(super) fn shared_from_json(
     correlation: CorrelationId,
     object: &mut Object<'_>,
 ) -> Result<SharedRun, LineError> {

@@ -1,8 +1,8 @@
 //! The protocol's vectors of the kinds beyond 24 that this broker speaks.
 
+use bytes::Bytes;
 use serde_json::Value;
 
-use super::super::{Frame, Inbound, Mark, Payloads, RecordRole, hex, json};
 use super::*;
 
 fn vectors(file: &str) -> Vec<Value> {
@@ -17,7 +17,7 @@ fn vectors(file: &str) -> Vec<Value> {
     all.filter(|it| {
         it["kind"]
             .as_u64()
-            .is_none_or(|kind| ExtensionKind::from_code(kind as u16).is_some())
+            .is_none_or(|kind| Kind::from_code(kind as u16).is_some_and(Kind::is_optional))
     })
     .collect()
 }
@@ -66,8 +66,8 @@ fn payloads(m: &Value) -> Payloads {
     Payloads::from_slices(list(&m["payloads"]).iter().filter_map(bytes)).unwrap()
 }
 
-fn kind_of(vector: &Value) -> ExtensionKind {
-    ExtensionKind::from_code(number(&vector["kind"]).unwrap() as u16).unwrap()
+fn kind_of(vector: &Value) -> Kind {
+    Kind::from_code(number(&vector["kind"]).unwrap() as u16).unwrap()
 }
 
 #[test]
@@ -114,12 +114,12 @@ fn a_list_that_does_not_match_the_payloads_is_not_encoded() {
 
 #[test]
 fn a_damaged_answer_among_requests_is_dropped() {
-    let is_dropped = |kind: &&ExtensionKind| {
+    let is_dropped = |kind: &&Kind| {
         let (kind, body) = (**kind, Bytes::from_static(&[0xff; 9]));
-        let inbound = Frame::Extension { kind, body }.into_inbound();
-        matches!(inbound, Frame::Base(Inbound::StrayAnswer { .. }))
+        let inbound = on_request_event(ReadEvent::Frame { kind, body });
+        kind.is_optional() && inbound == Inbound::StrayAnswer { kind }
     };
-    let dropped = ExtensionKind::ALL.iter().filter(is_dropped);
+    let dropped = Kind::ALL.iter().filter(is_dropped);
     assert_eq!(
         Vec::from_iter(dropped.map(|it| it.code())),
         [35, 0x4602, 0x4605, 0x4613, 0x4616, 0x4621, 0x4623]
@@ -130,15 +130,15 @@ fn a_damaged_answer_among_requests_is_dropped() {
 #[test]
 fn a_damaged_body_is_refused_or_whole() {
     let check = |kind, body: Vec<u8>| {
-        let Ok(message) = Extension::decode(kind, body.into()) else {
+        let Ok(message) = decode_body(kind, body.into()) else {
             return 0;
         };
-        if let Extension::Records(MarkedRecords { records, .. }) = &message {
+        if let Message::MarkedRecords(MarkedRecords { records, .. }) = &message {
             let marks = records.payloads.marks().map(|it| it.iter().count());
             assert!(marks.is_none_or(|count| count == records.payloads.len()));
         }
         let frame = Bytes::from(message.parts().unwrap().concat());
-        let again = Extension::decode(kind, frame.slice(HEADER_BYTES..));
+        let again = decode_body(kind, frame.slice(HEADER_BYTES..));
         assert_eq!(again, Ok(message));
         1
     };
@@ -191,27 +191,22 @@ fn several_batches_and_their_answer_have_the_documented_bytes() {
     let answers = format!("00{} 010001{}", number(9), number(4));
     for (kind, items, field, value) in [
         (
-            ExtensionKind::MultiRecords,
+            Kind::MultiRecords,
             first + &second,
             "/batches/0/times/0",
             "6",
         ),
-        (
-            ExtensionKind::MultiRecordsOk,
-            answers,
-            "/answers/1/offset",
-            "4",
-        ),
+        (Kind::MultiRecordsOk, answers, "/answers/1/offset", "4"),
     ] {
         let body = format!("{} 00000002 {items}", number(1)).replace(' ', "");
         let body = Bytes::from(hex::from_hex(&body).unwrap());
-        let frame = Extension::decode(kind, body.clone())
+        let frame = decode_body(kind, body.clone())
             .unwrap()
             .parts()
             .unwrap()
             .concat();
         assert_eq!(frame[HEADER_BYTES..], body);
-        assert!((0..body.len()).all(|end| Extension::decode(kind, body.slice(..end)).is_err()));
+        assert!((0..body.len()).all(|end| decode_body(kind, body.slice(..end)).is_err()));
         let line = json::decode_line(&hex::to_hex(&frame));
         assert_eq!(line["message"].pointer(field).unwrap(), value);
         assert_eq!(

@@ -1,15 +1,32 @@
-use super::super::{Frame, FrameReader, hex, json};
-use super::*;
-use crate::ids::Offset;
+use bytes::Bytes;
 
-fn read(frame: &[u8]) -> (ExtensionKind, Bytes) {
+use super::*;
+use crate::ids::{CorrelationId, Generation, Offset};
+
+fn read(frame: &[u8]) -> (Kind, Bytes) {
     let mut reader = FrameReader::new();
     for piece in frame.chunks(7) {
         reader.push(Bytes::copy_from_slice(piece));
     }
-    match reader.next_frame() {
-        Some(Frame::Extension { kind, body }) => (kind, body),
+    match reader.next() {
+        Some(ReadEvent::Frame { kind, body }) => (kind, body),
         other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_retired_kind_is_refused_like_any_unknown_one() {
+    for kind in [0x4611, 0x4614, 0x4615] {
+        let header = Header {
+            kind,
+            length_bytes: 8,
+        };
+        let frame = [&header.to_bytes()[..], &[0; 8]].concat();
+        let correlation = CorrelationId(0);
+        assert_eq!(
+            decode_frame(frame.into()),
+            Err(DecodeError::UnknownKind { kind, correlation })
+        );
     }
 }
 
@@ -31,32 +48,30 @@ fn our_own_kinds_round_trip_and_no_shorter_body_decodes() {
         generation_start: 2,
     };
     for message in [
-        Extension::StatusOk {
+        Message::StatusOk {
             correlation,
             status,
         },
-        Extension::StatusOk {
+        Message::StatusOk {
             correlation,
             status: ReplicaStatus::default(),
         },
-        Extension::Status {
+        Message::Status {
             correlation,
             shard: shard.clone(),
             log,
             confirm: true,
         },
-        Extension::MultiPublishProbe(correlation),
-        Extension::HandlePublishProbe(correlation),
-        Extension::Backup(BackupRequest {
+        Message::Backup(BackupRequest {
             correlation,
             shard: shard.clone(),
             log,
-            op: super::super::BackupOp::Append,
+            op: BackupOp::Append,
             offset: 4,
             argument: 5,
             data: "block".into(),
         }),
-        Extension::BackupOk(
+        Message::BackupOk(
             correlation,
             BackupAnswer {
                 base: 1,
@@ -64,15 +79,15 @@ fn our_own_kinds_round_trip_and_no_shorter_body_decodes() {
                 data: "block".into(),
             },
         ),
-        Extension::Fetch(FetchRequest::new(
+        Message::Fetch(FetchRequest::new(
             correlation,
             shard.clone(),
             log,
-            super::super::FetchForm::Digest,
+            FetchForm::Digest,
             4..5,
         )),
-        Extension::FetchOk(correlation, FetchAnswer::default()),
-        Extension::FetchOk(
+        Message::FetchOk(correlation, FetchAnswer::default()),
+        Message::FetchOk(
             correlation,
             FetchAnswer {
                 generation: Generation(7),
@@ -87,29 +102,29 @@ fn our_own_kinds_round_trip_and_no_shorter_body_decodes() {
                 data: "block".into(),
             },
         ),
-        Extension::Survey {
+        Message::Survey {
             correlation,
             known: 6,
         },
-        Extension::SurveyOk {
+        Message::SurveyOk {
             correlation,
             report: Bytes::from_static(b"report"),
         },
-        Extension::Directory {
+        Message::Directory {
             correlation,
             storage: 7,
             is_accepted: true,
         },
-        Extension::GroupNames {
+        Message::GroupNames {
             correlation,
             names: Bytes::from_static(b"names"),
         },
-        Extension::Fence {
+        Message::Fence {
             correlation,
             shard: shard.clone(),
             log,
         },
-        Extension::Trim(Bootstrap {
+        Message::Trim(Bootstrap {
             correlation,
             log,
             shard,
@@ -117,15 +132,16 @@ fn our_own_kinds_round_trip_and_no_shorter_body_decodes() {
         }),
     ] {
         let frame = Bytes::from(message.parts().unwrap().concat());
+        assert_eq!(encode(&message).as_ref(), Ok(&frame));
         let (kind, body) = read(&frame);
-        assert_eq!(Extension::decode(kind, body), Ok(message));
+        assert_eq!(decode_body(kind, body), Ok(message));
         let line = hex::to_hex(&frame);
         assert_eq!(
             json::encode_line(&json::decode_line(&line).to_string()),
             Ok(line)
         );
         for end in HEADER_BYTES..frame.len() {
-            assert!(Extension::decode(kind, frame.slice(HEADER_BYTES..end)).is_err());
+            assert!(decode_body(kind, frame.slice(HEADER_BYTES..end)).is_err());
         }
     }
 }
