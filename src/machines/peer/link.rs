@@ -14,10 +14,12 @@
 //! * LINK-2: a request ends as `NotSent` only if it got no `Transmit`, or the driver called `on_unwritten` for it.
 //! * LINK-3: nothing is transmitted unless the link is up.
 //! * LINK-4: when a connection ends, every request in flight on it gets its `Done` at once.
+//! * LINK-5: an optional kind that the peer has refused is not transmitted again on that connection.
 
 use std::collections::VecDeque;
 
 use felix_uring_protocol::ids::{CorrelationId, NodeId};
+use felix_uring_protocol::wire::internal::Kind;
 
 use super::transfer::{Markers, Transfer};
 use super::{
@@ -81,7 +83,9 @@ pub struct PeerLink<T, R> {
     pub(super) markers: Option<Markers<T>>,
     /// The peer does not support the forwards that carry a credential.
     pub(super) legacy_only: bool,
-    pub(super) is_extension: fn(T) -> bool,
+    pub(super) optional_kind: fn(T) -> Option<Kind>,
+    /// The optional kinds that the peer has refused on this connection.
+    pub(super) refused_kinds: Vec<Kind>,
     pub(super) actions: VecDeque<LinkAction<T, R>>,
     pub(super) counters: LinkCounters,
 }
@@ -101,16 +105,17 @@ impl<T: Copy, R> PeerLink<T, R> {
             streams: Streams::new(limits.streams, limits.large_request_bytes),
             markers: None,
             legacy_only: false,
-            is_extension: |_| false,
+            optional_kind: |_| None,
+            refused_kinds: Vec::new(),
             actions: VecDeque::new(),
             counters: LinkCounters::default(),
         }
     }
 
-    /// Names the forwards that travel in a kind above 24. A peer that lacks such a kind may still read credentials.
-    #[doc(hidden)]
-    pub fn with_extensions(mut self, is_extension: fn(T) -> bool) -> Self {
-        self.is_extension = is_extension;
+    /// Names the requests that travel in a kind above 24. Once the peer has refused such a kind, the link itself answers
+    /// `UnsupportedKind` to its requests, until the connection ends. The peer may still read credentials.
+    pub fn with_optional_kinds(mut self, optional_kind: fn(T) -> Option<Kind>) -> Self {
+        self.optional_kind = optional_kind;
         self
     }
 
@@ -273,8 +278,9 @@ impl<T: Copy, R> PeerLink<T, R> {
     #[inline]
     pub fn try_transmit(&mut self, now: MonoTime, request: &Request<T>) -> Option<Placed> {
         let may_go = self.actions.is_empty() && self.has_room(request.bytes);
+        let is_refused = self.is_refused(request.token);
         match &mut self.state {
-            State::Up { used, .. } if may_go => *used = now,
+            State::Up { used, .. } if may_go && !is_refused => *used = now,
             _ => return None,
         }
         self.put_in_flight(now, request)

@@ -3,6 +3,7 @@
 //! Every request gets exactly one result, and none is sent unless the link is up.
 
 use felix_uring_protocol::ids::CorrelationId;
+use felix_uring_protocol::wire::internal::Kind;
 
 use super::link::{InFlight, PeerLink, State};
 use super::transfer::Transfer;
@@ -20,6 +21,13 @@ impl<T: Copy, R> PeerLink<T, R> {
             && (held == 0 || self.held_bytes() + u64::from(bytes) <= self.limits.in_flight_bytes)
     }
 
+    #[inline]
+    pub(super) fn is_refused(&self, token: T) -> bool {
+        self.refused_kinds
+            .iter()
+            .any(|kind| (self.optional_kind)(token) == Some(*kind))
+    }
+
     pub(super) fn enqueue(&mut self, request: Request<T>) {
         self.waiting_bytes += u64::from(request.bytes);
         self.waiting.push_back(request);
@@ -28,6 +36,7 @@ impl<T: Copy, R> PeerLink<T, R> {
     pub(super) fn dial(&mut self, now: MonoTime) {
         self.epoch = ConnectionEpoch(self.epoch.0.wrapping_add(1));
         self.legacy_only = false;
+        self.refused_kinds.clear();
         self.counters.dials += 1;
         self.state = State::Connecting {
             deadline: now + self.limits.connect_timeout,
@@ -38,6 +47,10 @@ impl<T: Copy, R> PeerLink<T, R> {
 
     pub(super) fn transmit(&mut self, now: MonoTime, request: Request<T>) {
         let token = request.token;
+        if self.is_refused(token) {
+            let refusal = SendResult::Error(PeerError::bare(PeerCode::UnsupportedKind));
+            return self.done(token, request.kind, refusal);
+        }
         match self.put_in_flight(now, &request) {
             Some(Placed {
                 stream,
@@ -153,9 +166,15 @@ impl<T: Copy, R> PeerLink<T, R> {
             sent.family,
             Family::Publish | Family::Cache | Family::CacheKey
         );
+        let optional_kind = (self.optional_kind)(sent.token);
+        if let Some(kind) = optional_kind.filter(|kind| refuses_kind(*kind, code))
+            && !self.refused_kinds.contains(&kind)
+        {
+            self.refused_kinds.push(kind);
+        }
         match code {
             PeerCode::UnsupportedKind => {
-                let has_base_kind = is_forward && !(self.is_extension)(sent.token);
+                let has_base_kind = is_forward && optional_kind.is_none();
                 self.legacy_only |= has_base_kind && sent.kind == ForwardKind::Authorized;
             }
             // Keep the link: a replicated batch may have been damaged in transit and is resent, and a client can cause
@@ -314,4 +333,11 @@ impl<T: Copy, R> PeerLink<T, R> {
             result,
         });
     }
+}
+
+/// Whether an error says that the peer lacks the kind. Some foreign peers answer `Malformed` to every unknown kind, but
+/// that counts only where the content of one request cannot be the cause.
+fn refuses_kind(kind: Kind, code: PeerCode) -> bool {
+    let has_no_bad_content = matches!(kind, Kind::Survey | Kind::GroupNames | Kind::Fence);
+    code == PeerCode::UnsupportedKind || (code == PeerCode::Malformed && has_no_bad_content)
 }

@@ -313,3 +313,43 @@ fn shutting_down_waits_for_answers_but_not_for_ever() {
         Some(&SendResult::NotSent(NotSentCause::Draining))
     );
 }
+
+#[test]
+fn a_refused_kind_is_not_sent_again_on_that_connection() {
+    const KINDS: [Kind; 2] = [Kind::GroupNames, Kind::Fetch];
+    // A fetch may be malformed by its content, so that answer does not refuse its kind.
+    for (code, are_sent_again) in [
+        (PeerCode::UnsupportedKind, [false, false]),
+        (PeerCode::Malformed, [false, true]),
+        (PeerCode::Unavailable, [true, true]),
+    ] {
+        let mut pair = Pair::new(LinkLimits::default());
+        pair.link = pair
+            .link
+            .with_optional_kinds(|token| Some(KINDS[token as usize % 2]));
+        pair.bring_up();
+        let is_sent = |pair: &mut Pair| {
+            let token = pair.request_of(100, Family::ReplicateRecords);
+            let sent = pair.oldest();
+            let mut told = PeerError::bare(PeerCode::UnsupportedKind);
+            if let Some(id) = sent {
+                told.code = code;
+                pair.answer(id, Answer::ReplicateError(told.clone()));
+            }
+            assert_eq!(pair.result(token), Some(&SendResult::Error(told)));
+            sent.is_some()
+        };
+        assert_eq!(KINDS.map(|_| is_sent(&mut pair)), [true, true]);
+        assert_eq!(
+            KINDS.map(|_| is_sent(&mut pair)),
+            are_sent_again,
+            "{code:?}"
+        );
+
+        // The peer may have been replaced by one that reads the kinds.
+        pair.closed(CloseCause::Transport);
+        pair.wait(Duration::from_secs(60));
+        pair.bring_up();
+        assert_eq!(KINDS.map(|_| is_sent(&mut pair)), [true, true]);
+    }
+}

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use felix_uring::ids::{CorrelationId, NodeId};
+use felix_uring::wire::internal::Kind;
 use felix_uring_machines::MonoTime;
 use felix_uring_machines::backoff::BackoffLimits;
 use felix_uring_machines::correlation::Family;

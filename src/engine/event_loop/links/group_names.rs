@@ -68,7 +68,7 @@ impl Sender {
         Message::GroupNames { correlation, names }.parts().ok()
     }
 
-    /// Whatever the answer is, the next period sends the list again.
+    /// The next period offers the list again. The link drops it if the peer has refused the kind.
     pub(super) fn handle_answer(&mut self, node: &NodeId) {
         self.in_flight.remove(node);
     }

@@ -91,7 +91,7 @@ impl Link {
         Self {
             machine: PeerLink::new(node.clone(), limits, cx.host.random_u64())
                 .with_markers(Requester::Marker)
-                .with_extensions(Requester::is_extension),
+                .with_optional_kinds(Requester::optional_kind),
             addr,
             addressed_by: None,
             errors: LinkErrors::default(),

@@ -27,7 +27,7 @@ use felix_uring_machines::peer::{
     ConnectionEpoch, LinkAction, LinkPhase, LinkReport, Placed, Request, StreamSlot,
 };
 use felix_uring_protocol::ids::{CorrelationId, NodeId};
-use felix_uring_protocol::wire::internal::{Message, RunAnswer};
+use felix_uring_protocol::wire::internal::{Kind, Message, RunAnswer};
 
 use super::context::{Context, Slots};
 use super::host::Host;
@@ -62,12 +62,19 @@ pub(super) enum Requester {
 }
 
 impl Requester {
-    /// Whether it is a forward in a kind above 24.
-    fn is_extension(self) -> bool {
-        matches!(
-            self,
-            Self::VersionedForward(_) | Self::Run(_) | Self::RunProbe(_)
-        )
+    /// The kind that the link stops sending once its peer has refused it.
+    fn optional_kind(self) -> Option<Kind> {
+        match self {
+            Self::VersionedForward(_) => Some(Kind::ConditionalOp),
+            Self::Run(_) | Self::RunProbe(_) => Some(Kind::SharedRun),
+            Self::Survey | Self::Usage => Some(Kind::Survey),
+            Self::GroupNames => Some(Kind::GroupNames),
+            Self::Fence(_) => Some(Kind::Fence),
+            Self::Fetch(_) => Some(Kind::Fetch),
+            Self::MultiRecordsProbe(_) => Some(Kind::MultiRecords),
+            // A follower may refuse a batch for its records, so the leader chooses the fallback. A marker wants any answer.
+            Self::Forward(_) | Self::Leader(_) | Self::Marker => None,
+        }
     }
 }
 
