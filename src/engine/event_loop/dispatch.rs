@@ -463,6 +463,7 @@ impl<H: Host> EventLoop<H> {
                     }
                 }
                 Reader::Backlog { log } => cx.handle_backlog_read(log, read),
+                Reader::RewindTarget { log, offset } => cx.handle_rewind_target(log, offset, read),
                 Reader::PlannedBacklog => self.groups.sizes.handle_read(cx, read),
                 Reader::GroupAge { log, offset } => {
                     self.groups.ages.handle_read(cx, log, offset, read)

@@ -273,6 +273,9 @@ pub enum GroupRefusal {
     Busy,
     #[error("a follower lacks those records")]
     NotReplicated,
+    /// A follower has not answered this leader, and retention may have deleted the records there.
+    #[error("a follower may lack those records")]
+    FollowerUnheard,
     #[error("too many records of the group are unsettled")]
     UnsettledFull,
     #[error("the dead letter list is full")]

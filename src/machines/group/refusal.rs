@@ -25,6 +25,10 @@ impl GroupRefusal {
             Self::Trimmed => invalid("the record was trimmed and cannot be handed out again"),
             Self::OutOfRange => invalid("the offset is outside the log"),
             Self::Busy => full("an earlier change is still being written", BUSY_WAIT_MS),
+            Self::FollowerUnheard => full(
+                "a follower is unreachable, and retention may have deleted the oldest of those records there; stay within the newer half of the retention limits, or wait until the follower is back or replaced",
+                ROOM_WAIT_MS,
+            ),
             Self::NotReplicated => full(
                 "a follower lacks the oldest of those records; choose a later offset, or wait until it is refilled or replaced",
                 ROOM_WAIT_MS,

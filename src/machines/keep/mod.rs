@@ -7,11 +7,13 @@
 //! * KEEP-1: the hold falls at once, before a seek or a deletion is carried out. It rises only when the positions behind
 //!   it are as safe as an acknowledged write, so that the next leader does not look for records that this one has deleted.
 //! * KEEP-2: a follower may lack only records that the groups have finished. The leader then hides those too, so that no
-//!   seek asks for a record which the next leader may not have.
+//!   seek asks for a record which the next leader may not have. While a follower's start is unknown, no group goes back
+//!   to a record that retention may have deleted there.
 //! * KEEP-3: a publish is refused only for bytes that have been measured, and only for a group that the catalog names.
 //!   A removed group holds records for its grace period, but is no part of the backlog.
 
 mod meter;
+mod rewind;
 #[cfg(test)]
 mod tests;
 
@@ -20,6 +22,7 @@ use std::sync::Arc;
 
 use meter::BacklogMeter;
 pub use meter::RECORD_OVERHEAD_BYTES;
+pub use rewind::Rewind;
 
 use felix_uring_catalog::queue::QueueSettings;
 use felix_uring_protocol::ids::Generation;
@@ -109,6 +112,8 @@ pub struct Keeper {
     /// The highest hold under which retention may have queued a trim that is not durable yet.
     highest_hold: u64,
     start: u64,
+    /// The offset and the time of the record to which a group was last asked to go back.
+    rewind_target: Option<(u64, u64)>,
     limit: Option<Limit>,
 }
 
@@ -124,6 +129,7 @@ impl Keeper {
         if self.generation.replace(generation) != Some(generation) {
             // Another broker may have led the shard in between, and moved a group back.
             self.start = 0;
+            self.rewind_target = None;
             self.hold_everything();
         }
         if settings.keep_for != self.groups || *removed != self.removed {
@@ -245,6 +251,16 @@ impl Keeper {
             self.is_outdated = true;
         }
         Some(is_allowed)
+    }
+
+    pub fn on_record_time(&mut self, offset: u64, time_us: u64) {
+        self.rewind_target = Some((offset, time_us));
+    }
+
+    /// The time of the record at `offset`, if that is the last one given to [`Self::on_record_time`].
+    pub fn time_of(&self, offset: u64) -> Option<u64> {
+        let (known, time_us) = self.rewind_target?;
+        (known == offset).then_some(time_us)
     }
 
     /// Takes the payload sizes of the records that were appended at `first_offset`.

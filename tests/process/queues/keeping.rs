@@ -84,6 +84,39 @@ async fn followers_delete_what_their_leader_has_although_they_go_on_writing_that
     tokio::time::timeout(PATIENCE, trimmed).await.unwrap();
 }
 
+/// The absent broker may have deleted what its successor still has, and could lead again before it is refilled.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_goes_back_only_half_its_retention_while_the_last_leader_is_away() {
+    let Some(mut brokers) = start_queue("--keep-for workers,audit") else {
+        return;
+    };
+    let (_client, mut publisher) = client(&brokers, 0).await;
+    publish_records(&mut publisher, 0..5).await;
+    let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
+    member.seek(StartAt::Latest, false).await.unwrap();
+    // The other group keeps the records, although they expire.
+    assert_kept_from(&brokers, &[0, 1, 2], 0).await;
+    brokers.stop(0);
+    let leader = brokers.shard(QUEUE).leader;
+    let mut member = GroupClient::connect(&brokers, leader, QUEUE).await;
+    let refused = async {
+        // The first answers say that the leader is busy, while it reads the record's time.
+        while !format!(
+            "{:?}",
+            member.seek(StartAt::Offset(0), false).await.unwrap_err()
+        )
+        .contains("unreachable")
+        {}
+    };
+    tokio::time::timeout(PATIENCE, refused).await.unwrap();
+    member.seek(StartAt::Offset(5), false).await.unwrap();
+
+    Operator::of(&brokers).change(&format!("set {QUEUE_PATH} --retention-age 1d"));
+    let line = format!("group seek {QUEUE_PATH} workers --to 0 --yes --force");
+    command(&brokers, leader, &line, "");
+    assert_eq!(member.poll(10, 0).await.len(), 5);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refusal_asks_for_no_workers_if_the_oldest_job_waits_for_its_retry() {
     let settings = "--keep-for workers --max-backlog-bytes 2000 --group-retry-delays 12h";

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use felix_uring_catalog::NameMap;
 use felix_uring_catalog::queue::{QueueSettings, queue_of, removed_groups};
-use felix_uring_machines::keep::{Admission, Keeper, READ_BYTES};
+use felix_uring_machines::keep::{Admission, Keeper, READ_BYTES, Rewind};
+use felix_uring_machines::stream::Label;
 use felix_uring_protocol::ids::ShardId;
 use storage_uring::LogRef;
 
@@ -155,6 +156,34 @@ impl<H: Host> Context<H> {
             let from = offset.max(self.storage.base(log));
             self.storage.bytes_from(log, from)
         }
+    }
+
+    /// Whether retention has left the records from `offset` on to every replica. Starts the read that
+    /// [`Rewind::NeedsAge`] asks for.
+    pub(crate) fn judge_rewind(
+        &mut self,
+        shard: &Arc<ShardId>,
+        log: LogRef,
+        offset: u64,
+    ) -> Rewind {
+        let time_us = self.keeper(log).and_then(|keeper| keeper.time_of(offset));
+        let age_us = time_us.map(|time_us| self.agreed.steady_us().saturating_sub(time_us));
+        let stored_bytes = self.storage.bytes_from(log, offset);
+        let rewind = Rewind::judge(self.cluster_limits(shard), stored_bytes, age_us);
+        if rewind == Rewind::NeedsAge {
+            self.read_disk(shard, log, offset, 1, Reader::RewindTarget { log, offset });
+        }
+        rewind
+    }
+
+    pub(crate) fn handle_rewind_target(&mut self, log: LogRef, offset: u64, read: ReadResult) {
+        // A record that cannot be read counts as old.
+        let label = read
+            .as_ref()
+            .ok()
+            .and_then(|batch| Label::of_each(batch).next());
+        let time_us = label.map_or(0, |label| label.time_us);
+        self.drive_keeper(log, |keeper| keeper.on_record_time(offset, time_us));
     }
 
     /// Starts the next read of records whose sizes the keeper needs.

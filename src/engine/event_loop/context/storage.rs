@@ -103,6 +103,11 @@ pub(crate) enum Reader {
     Backlog {
         log: LogRef,
     },
+    /// For the time of the record to which a work queue's group is to go back.
+    RewindTarget {
+        log: LogRef,
+        offset: u64,
+    },
     /// For the backlog that an operator's change would cause.
     PlannedBacklog,
     /// For the time of a group's oldest unfinished record.

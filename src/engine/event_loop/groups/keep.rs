@@ -7,7 +7,7 @@ use felix_uring_machines::group::members::WatchedGroup;
 use felix_uring_machines::group::queue::QueueGroup;
 use felix_uring_machines::group::stored::GroupLogs;
 use felix_uring_machines::group::{GroupOp, GroupRefusal, SeekTo};
-use felix_uring_machines::keep::{Admission, Cause, Keeper, Unfinished};
+use felix_uring_machines::keep::{Admission, Cause, Keeper, Rewind, Unfinished};
 use felix_uring_protocol::ids::ShardId;
 use storage_uring::LogRef;
 
@@ -31,42 +31,76 @@ pub(super) fn on_group_write(cx: &mut Context<impl Host>, shard: &ShardId) {
     }
 }
 
-/// Holds the whole log for a group that `op` is about to move or delete. Refuses while the group could be given records
-/// that a follower lacks, or that a trim in flight is about to delete.
-pub(super) fn hold_for_rewind(
-    cx: &mut Leading<impl Host>,
-    log: LogRef,
-    (shard, group): &GroupKey,
-    op: &GroupOp,
-) -> Result<(), GroupRefusal> {
-    if !cx.queue_settings(shard).keep_for.contains(&**group) {
-        return Ok(());
-    }
-    let target = match op {
-        // A member that starts a new group must not depend on the followers.
-        GroupOp::Seek { if_new: true, .. } => u64::MAX,
-        GroupOp::Seek {
-            to: SeekTo::Offset(offset),
-            ..
-        } => *offset,
-        GroupOp::Seek {
-            to: SeekTo::Latest, ..
-        } => u64::MAX,
-        _ => 0,
-    };
-    if cx.follower_lacks(log, target) {
-        return Err(GroupRefusal::NotReplicated);
-    }
-    cx.drive_keeper(log, Keeper::hold_everything);
-    let highest_hold = cx.keeper(log).map_or(0, Keeper::highest_hold);
-    let trimmed_below = cx.storage.retention_due(log).min(highest_hold);
-    if trimmed_below > cx.storage.base(log) && !cx.storage.is_settled(log) {
-        return Err(GroupRefusal::Busy);
-    }
-    Ok(())
-}
-
 impl Groups {
+    /// Holds the whole log for a group that `op` is about to move or delete. Refuses while the group could be given records
+    /// that a follower may lack, or that a trim in flight is about to delete.
+    pub(super) fn hold_for_rewind(
+        &self,
+        cx: &mut Leading<impl Host>,
+        caches: &mut Caches,
+        log: LogRef,
+        key @ (shard, group): &GroupKey,
+        op: &GroupOp,
+    ) -> Result<(), GroupRefusal> {
+        if !cx.queue_settings(shard).keep_for.contains(&**group) {
+            return Ok(());
+        }
+        let target = match op {
+            // A member that starts a new group must not depend on the followers.
+            GroupOp::Seek { if_new: true, .. } => u64::MAX,
+            GroupOp::Seek {
+                to: SeekTo::Offset(offset),
+                ..
+            } => *offset,
+            GroupOp::Seek {
+                to: SeekTo::Latest, ..
+            } => u64::MAX,
+            _ => 0,
+        };
+        if cx.follower_lacks(log, target) {
+            return Err(GroupRefusal::NotReplicated);
+        }
+        if cx.has_unheard_follower(log) {
+            self.check_retained(cx, caches, log, key, target)?;
+        }
+        cx.drive_keeper(log, Keeper::hold_everything);
+        let highest_hold = cx.keeper(log).map_or(0, Keeper::highest_hold);
+        let trimmed_below = cx.storage.retention_due(log).min(highest_hold);
+        if trimmed_below > cx.storage.base(log) && !cx.storage.is_settled(log) {
+            return Err(GroupRefusal::Busy);
+        }
+        Ok(())
+    }
+
+    /// Refuses to move a group back to `target` if retention may have deleted that record on another replica (KEEP-2).
+    fn check_retained(
+        &self,
+        cx: &mut Leading<impl Host>,
+        caches: &mut Caches,
+        log: LogRef,
+        (shard, group): &GroupKey,
+        target: u64,
+    ) -> Result<(), GroupRefusal> {
+        if !matches!(load_logs(cx, caches, shard), Ok(true)) {
+            return Err(GroupRefusal::Busy);
+        }
+        let first = self.first_unfinished(&logs_of(cx, caches, shard, log), shard, group);
+        let kept_from = if first.cause == Cause::NeverPolled {
+            cx.readable(log).end()
+        } else {
+            first.offset
+        };
+        let target = target.max(cx.oldest(log));
+        if target >= kept_from {
+            return Ok(());
+        }
+        match cx.judge_rewind(shard, log, target) {
+            Rewind::Safe => Ok(()),
+            Rewind::Doubtful => Err(GroupRefusal::FollowerUnheard),
+            Rewind::NeedsAge => Err(GroupRefusal::Busy),
+        }
+    }
+
     /// Call it at the end of each sweep.
     pub(super) fn report_backlogs(&mut self, cx: &Context<impl Host>) {
         let health = cx.state.metrics().health(cx.index.into());

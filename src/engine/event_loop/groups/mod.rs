@@ -207,7 +207,7 @@ impl Groups {
             return cx.reply(ticket, Err(Failure::Full(Limit::GroupRecords)));
         }
         if let GroupTask::Op(op @ (GroupOp::Seek { .. } | GroupOp::Delete)) = &task {
-            if let Err(refusal) = keep::hold_for_rewind(cx, log, &key, op) {
+            if let Err(refusal) = self.hold_for_rewind(cx, caches, log, &key, op) {
                 return cx.reply(ticket, Ok(Response::Group(Err(refusal))));
             }
             if *op == GroupOp::Delete {

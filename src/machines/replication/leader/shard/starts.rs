@@ -78,6 +78,12 @@ impl<G: ReportGate> ShardLeader<G> {
             .max()
     }
 
+    /// Whether a follower has not answered this leader, which therefore does not know where that log begins.
+    pub fn has_unheard_follower(&self) -> bool {
+        let mut cursors = self.logs[0].cursors.iter();
+        cursors.any(|cursor| cursor.exchange.heard.is_none())
+    }
+
     /// Whether a follower lacks records from `queue_start` on, and has had no verdict yet.
     pub fn has_unjudged_start(&self, queue_start: u64) -> bool {
         let main = &self.logs[0];
