@@ -17,7 +17,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser};
 use felix_uring_sim::seeds::kept_seeds;
 use felix_uring_sim::{
     SeedReport, keep_panics_for_reports, profile_names, run_etcd_seed, run_profile, run_scenario,
-    run_seed, run_seed_with_unsafe_promotion, scenario_aliases, scenario_names, search_successions,
+    run_seed, run_seed_with_unsafe_promotion, scenario_names, search_successions,
 };
 
 #[global_allocator]
@@ -56,7 +56,7 @@ struct Args {
     #[arg(long)]
     check_determinism: bool,
     /// Run this scripted scenario; the seed varies its timing.
-    #[arg(long, conflicts_with = "unsafe_promotion", value_parser = scenarios())]
+    #[arg(long, conflicts_with = "unsafe_promotion", value_parser = scenario_names())]
     scenario: Option<String>,
     /// Where the catalog is. With etcd, brokers fail over by themselves.
     #[arg(long, default_value = "file", value_parser = ["file", "etcd"], conflicts_with_all = ["scenario", "unsafe_promotion"])]
@@ -182,14 +182,6 @@ impl Totals {
             *self.sum.readings.entry(what).or_default() += count;
         }
     }
-}
-
-fn scenarios() -> Vec<PossibleValue> {
-    let aliases = scenario_aliases().map(|it| PossibleValue::new(it).hide(true));
-    scenario_names()
-        .map(PossibleValue::new)
-        .chain(aliases)
-        .collect()
 }
 
 fn main() -> ExitCode {

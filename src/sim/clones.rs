@@ -11,8 +11,8 @@ use felix_uring_catalog::Consistency;
 use felix_uring_machines::MonoTime;
 use felix_uring_machines::replication::follower::FollowerRequest;
 use felix_uring_machines::replication::leader::{
-    Answered, Ask, AskId, Fetched, FollowerIdx, LogStart, MajorityAlone, RebuildSlots, ShardEvent,
-    ShardLeader, ShardSpec, ShipLimits,
+    Answered, Ask, AskId, Fetched, FollowerIdx, LogStart, RebuildSlots, ShardEvent, ShardLeader,
+    ShardSpec, ShipLimits,
 };
 use felix_uring_machines::replication::{
     FollowerLog, LogState, ReplicaLog, ReplicaView, ReplicateBody,
@@ -40,7 +40,7 @@ impl RebuildSlots for AnySlot {
 }
 
 struct Leader {
-    machine: ShardLeader<MajorityAlone>,
+    machine: ShardLeader,
     connection: u64,
     records: Vec<Bytes>,
     requests: [VecDeque<(AskId, ReplicateBody)>; 2],
@@ -76,7 +76,7 @@ impl Leader {
             seed: connection,
         };
         let logs = [LogStart { log: LOG, state }];
-        let machine = ShardLeader::begin_unverified(spec, &logs);
+        let machine = ShardLeader::begin(spec, &logs);
         Self {
             machine: machine.expect("its own generation"),
             connection,

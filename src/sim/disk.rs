@@ -182,16 +182,6 @@ impl Journal {
         self.pending.iter().any(|operation| operation.key == key)
     }
 
-    #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
-    pub fn has_pending(&self) -> bool {
-        !self.pending.is_empty()
-    }
-
-    #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
-    pub fn group_is_under_way(&self) -> bool {
-        self.storage.disk().is_writing
-    }
-
     /// Queues a change, which completes with a later commit group.
     pub fn submit(
         &mut self,

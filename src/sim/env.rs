@@ -13,7 +13,6 @@ use super::network::{Network, NetworkEvent};
 use super::operator::Replacement;
 use super::queue::Queue;
 use super::random::{Choices, Random};
-use super::reports::{Draft, Reports};
 use super::subscribers::SubscriberEvent;
 use super::trace::Trace;
 
@@ -66,12 +65,6 @@ pub enum Event {
         shard: usize,
     },
     StopLeader(Replacement),
-    /// Unused. A leader's report of its in-sync replicas reaches the simulated catalog of `reports.rs`.
-    Report {
-        at: CoreAt,
-        shard: usize,
-        draft: Draft,
-    },
     /// An invalid catalog file is on a broker's disk for a moment.
     WrongFile {
         node: usize,
@@ -139,9 +132,6 @@ felix_uring_protocol::named_enum! {
         FigureEightEnded = "figure_eight_ended",
         DamagedCopy = "damaged_copy",
         WrongFile = "wrong_file",
-        ReportFailed = "report_failed",
-        ReportAnswerLost = "report_answer_lost",
-        PromotedByReport = "promoted_by_report",
         DiskLost = "disk_lost",
         DiskRestored = "disk_restored",
         CarelessPromotion = "careless_promotion",
@@ -198,7 +188,6 @@ pub struct Env {
     pub judge: Judge,
     pub trace: Trace,
     pub consumers: Consumers,
-    pub reports: Reports,
     pub(super) etcd: super::etcd::Etcd,
     pub(super) ageing: super::ageing::Ageing,
     /// `None` in a run without work queues.

@@ -50,7 +50,6 @@ pub mod operator;
 mod profile;
 pub mod queue;
 pub mod random;
-pub mod reports;
 mod rot;
 mod scenarios;
 pub mod seeds;
@@ -223,14 +222,9 @@ pub fn scenario_names() -> impl Iterator<Item = &'static str> {
     scenarios::all().map(|it| it.name)
 }
 
-/// Earlier names of scripted runs, which [`run_scenario`] also accepts.
-pub fn scenario_aliases() -> impl Iterator<Item = &'static str> {
-    scenarios::all().flat_map(|it| it.aliases).copied()
-}
-
 /// Runs the scripted scenario `name`; `None` if there is none.
 pub fn run_scenario(name: &str, seed: u64, is_shown: bool) -> Option<SeedReport> {
-    let found = scenarios::all().find(|it| it.name == name || it.aliases.contains(&name))?;
+    let found = scenarios::all().find(|it| it.name == name)?;
     Some(run_world((found.world)(seed, is_shown), seed, found.script))
 }
 

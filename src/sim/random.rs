@@ -78,8 +78,6 @@ pub struct Random {
     pub upkeep: Choices,
     /// For faults that are injected during a compaction.
     pub heirs: Choices,
-    /// For delays and failures when leaders report their in-sync replicas in the `reports` module, which no run uses.
-    pub reports: Choices,
     /// For invalid catalog files.
     pub mistakes: Choices,
     pub subscribers: Choices,
@@ -95,7 +93,6 @@ impl Random {
             faults: Choices::new(seed, 5),
             upkeep: Choices::new(seed, 6),
             heirs: Choices::new(seed, 7),
-            reports: Choices::new(seed, 16),
             mistakes: Choices::new(seed, 25),
             subscribers: Choices::new(seed, 9),
         }

@@ -253,10 +253,3 @@ fn a_seed_repeats_to_the_byte() {
     }
     assert_eq!(hashes.len(), 5, "different seeds, different runs");
 }
-
-#[test]
-fn an_earlier_name_selects_the_same_scenario() {
-    let report = run_scenario("n45_two_planners", 0, false);
-    assert!(report.is_some());
-    assert_eq!(report, run_scenario("two_planners_promote_once", 0, false));
-}

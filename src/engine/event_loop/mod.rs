@@ -44,7 +44,7 @@ use storage_uring::{Completion, LogRef};
 use context::{Context, Sweep};
 use host::Host;
 
-pub use context::{Control, CoreMessage as LaneMsg, shard_of};
+pub use context::{Control, CoreMessage, shard_of};
 pub use logs::bulk_queued_bytes;
 pub use replication::log_kind;
 pub use settings::{CoreSettings, RebuildBudget, Setup};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::context::{Control, CoreMessage, Slice, Ticket, Timer, of_public};
+use super::context::{Control, CoreMessage, Slice, Ticket, Timer};
 use super::links::Fetcher;
 use crate::event_loop::host::{Host, Mesh, Network, Storage};
 use crate::event_loop::internal_fault::internal_fault;
@@ -295,23 +295,7 @@ impl<H: Host> EventLoop<H> {
             CoreMessage::Request { id, request } => {
                 self.serve(Ticket::new(from as u16, id), *request);
             }
-            CoreMessage::Reply { id, reply } => self.deliver(id, of_public(reply)),
-            #[allow(deprecated)]
-            CoreMessage::Append(_)
-            | CoreMessage::AppendDone { .. }
-            | CoreMessage::Cache(_)
-            | CoreMessage::CacheDone { .. }
-            | CoreMessage::Group(_)
-            | CoreMessage::GroupDone { .. }
-            | CoreMessage::CancelPoll { .. }
-            | CoreMessage::Read(_)
-            | CoreMessage::ReadDone { .. }
-            | CoreMessage::Replicate(_)
-            | CoreMessage::Replicated { .. }
-            | CoreMessage::CancelRead { .. } => internal_fault(
-                &self.cx.metrics,
-                "another core has sent a message of an earlier release",
-            ),
+            CoreMessage::Reply { id, reply } => self.deliver(id, reply),
         }
     }
 

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use felix_uring_catalog::Catalog;
 use felix_uring_catalog::etcd::notice::Notice;
 use felix_uring_engine::event_loop::host::{CLIENT_ENDPOINT, Host, Limits, Mesh};
-use felix_uring_engine::event_loop::{Control, CoreSettings, EventLoop, LaneMsg, Setup};
+use felix_uring_engine::event_loop::{Control, CoreMessage, CoreSettings, EventLoop, Setup};
 use felix_uring_engine::metrics::CoreMetrics;
 use felix_uring_engine::shared::SharedState;
 use shard_executor::rt::{self, Alarm};
@@ -62,7 +62,7 @@ pub struct CoreParts<S = Settings> {
     pub internal_socket: UdpSocket,
     /// Where peers are dialled from; the port is the system's choice.
     pub dial_from: SocketAddr,
-    pub port: MeshPort<LaneMsg>,
+    pub port: MeshPort<CoreMessage>,
     pub inbox: Inbox<Control>,
     pub metrics: Arc<CoreMetrics>,
     pub state: Arc<SharedState>,
@@ -321,14 +321,14 @@ impl Host for System {
 }
 
 /// A core's queues to and from the other cores.
-struct Lanes(MeshPort<LaneMsg>);
+struct Lanes(MeshPort<CoreMessage>);
 
 impl Mesh for Lanes {
-    fn try_send(&mut self, to: usize, message: LaneMsg) -> Result<(), LaneMsg> {
+    fn try_send(&mut self, to: usize, message: CoreMessage) -> Result<(), CoreMessage> {
         self.0.try_queue(to, message).map_err(|full| full.value)
     }
 
-    fn drain(&mut self, max: usize, each: impl FnMut(usize, LaneMsg)) -> usize {
+    fn drain(&mut self, max: usize, each: impl FnMut(usize, CoreMessage)) -> usize {
         self.0.drain(max, each)
     }
 

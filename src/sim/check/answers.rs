@@ -33,19 +33,6 @@ fn records_after_put(records: &[Bytes], key: &str) -> u64 {
 }
 
 impl Judge {
-    /// Checks that a cache read equals a replay of the durable log.
-    #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
-    pub fn on_cache(
-        &mut self,
-        node: usize,
-        at: LogKey,
-        key: &str,
-        effect: &CacheEffect,
-        journal: &Journal,
-    ) {
-        self.on_lookup((node, at, None), 0, key, effect, journal);
-    }
-
     /// Checks that a cache read equals a replay of the log up to some offset between `applied` (how far the leader has
     /// applied the log in memory) and the durable tail.
     pub(crate) fn on_lookup(

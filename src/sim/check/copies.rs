@@ -160,12 +160,6 @@ impl Judge {
         self.on_placed(node, key, generation);
     }
 
-    /// Forgets all answers of a replica whose log has been discarded.
-    #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
-    pub fn forget_copy(&mut self, node: usize, key: LogKey) {
-        self.forget_answers_from(node, key, 0, None);
-    }
-
     /// Forgets the offsets that a replica has acknowledged to leaders of generation `first` or later, if above `kept`.
     fn forget_answers_from(&mut self, node: usize, key: LogKey, first: u64, kept: Option<u64>) {
         self.replication.verified.remove(&(node, key));

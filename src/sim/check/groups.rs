@@ -150,24 +150,6 @@ impl Judge {
         }
     }
 
-    /// Checks that a group request is answered only once, and runs `on_delivery` on each record in the answer.
-    #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
-    pub fn on_group_answer(
-        &mut self,
-        (owner, of): (CoreAt, GroupLife),
-        ticket: u64,
-        result: &Result<GroupReply, GroupRefusal>,
-        tail: u64,
-        journal: &Journal,
-    ) {
-        self.on_group_end(owner, ticket, result);
-        if let Ok(GroupReply::Records(records)) = result {
-            for record in records {
-                self.on_delivery(owner, of, record, tail, journal);
-            }
-        }
-    }
-
     pub(crate) fn on_group_end(
         &mut self,
         at: CoreAt,

@@ -13,7 +13,7 @@ use felix_uring_catalog::etcd::notice::Notice;
 use felix_uring_engine::event_loop::host::{
     CLIENT_ENDPOINT, Decision, Host, Limits, Mesh, Network,
 };
-use felix_uring_engine::event_loop::{Control, LaneMsg};
+use felix_uring_engine::event_loop::{Control, CoreMessage};
 use felix_uring_engine::metrics::CoreMetrics;
 use felix_uring_engine::transport::{
     CloseReason, ConnId, ConnStats, EndpointId, PumpEvent, ReadEnd, Side, StrayDatagram,
@@ -48,7 +48,7 @@ pub(super) struct Io {
     pub steps: Steps,
     pub step_ns: u64,
     pub controls: VecDeque<MemberMsg>,
-    pub messages: VecDeque<(usize, LaneMsg)>,
+    pub messages: VecDeque<(usize, CoreMessage)>,
     /// Free slots in the queue to each core.
     pub room: Vec<usize>,
     pub events: VecDeque<PumpEvent>,
@@ -230,7 +230,7 @@ impl Host for SimHost {
 }
 
 impl Mesh for SimHost {
-    fn try_send(&mut self, to: usize, message: LaneMsg) -> Result<(), LaneMsg> {
+    fn try_send(&mut self, to: usize, message: CoreMessage) -> Result<(), CoreMessage> {
         if self.io.borrow().room[to] == 0 {
             self.after_turn(|_, env| env.count_fault(Fault::FullLane));
             return Err(message);
@@ -240,7 +240,7 @@ impl Mesh for SimHost {
         Ok(())
     }
 
-    fn drain(&mut self, max: usize, mut each: impl FnMut(usize, LaneMsg)) -> usize {
+    fn drain(&mut self, max: usize, mut each: impl FnMut(usize, CoreMessage)) -> usize {
         let messages = std::iter::from_fn(|| self.io.borrow_mut().messages.pop_front());
         let messages = messages
             .take(max)

@@ -20,7 +20,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use felix_uring_engine::event_loop::{Control, EventLoop, Setup};
+use felix_uring_engine::event_loop::{Control, CoreMessage, EventLoop, Setup};
 use felix_uring_engine::metrics::{CoreMetrics, FrameFault, MetricsHub};
 use felix_uring_engine::shared::{NodeInfo, SharedState};
 use felix_uring_machines::outcome::Target;
@@ -33,10 +33,10 @@ use super::random::Choices;
 use host::{Io, SimHost};
 
 pub(crate) use clients::{auth_frame, publish_batch, scoped};
-pub use input::{CoreInput, GroupLife, LaneMsg, MemberMsg, ServeRefusal, Work};
+pub use input::{CoreInput, GroupLife, InFlight, MemberMsg, Work};
 pub use settings::GROUP_LIMITS;
 pub(crate) use settings::{DEFAULT_LINGER, MAX_LINGER};
-pub use views::{ReaderAnswer, logs_of_shard, stream_of};
+pub use views::{logs_of_shard, stream_of};
 
 /// Capacity of a cross-core queue once the simulator has stopped injecting faults.
 pub(crate) const HEALED_QUEUE_CAPACITY: usize = 256;
@@ -121,10 +121,7 @@ impl Core {
                 self.send_group_request(env.now_us, at, ticket, op)
             }
             CoreInput::GroupEnds(end) => self.finish_write(env, end),
-            CoreInput::Lane { from, message } => {
-                let LaneMsg::Message(message) = message else {
-                    panic!("a simulated core takes only LaneMsg::Message");
-                };
+            CoreInput::Lane(InFlight { from, message }) => {
                 self.io.borrow_mut().messages.push_back((from, message))
             }
             CoreInput::Member(MemberMsg(Some(version), Control::Catalog(catalog)))
@@ -137,18 +134,13 @@ impl Core {
             CoreInput::View(version) => {
                 self.next_view = self.next_view.max(self.view).max(Some(version))
             }
-            CoreInput::ReportAnswered { .. } => {}
             CoreInput::Trim { key, base } => {
                 if self.journal.trim(key, base) {
                     env.count_fault(Fault::RaisedBase);
                     self.replay(env);
                 }
             }
-            CoreInput::DiskRead
-            | CoreInput::ReplicaRead { .. }
-            | CoreInput::ShipRead { .. }
-            | CoreInput::GroupRead { .. }
-            | CoreInput::CompactionRead { .. } => self.finish_read(env),
+            CoreInput::DiskRead => self.finish_read(env),
         }
         let may_delay = env.may_inject && env.now_us > self.busy_until_us;
         if may_delay && env.random.schedule.chance(busy_per_mille) {
@@ -412,19 +404,14 @@ impl Core {
         }
     }
 
-    fn send_to_core(
-        &self,
-        env: &mut Env,
-        core: usize,
-        message: felix_uring_engine::event_loop::LaneMsg,
-    ) {
-        let (from, message) = (self.at.core, LaneMsg::Message(message));
+    fn send_to_core(&self, env: &mut Env, core: usize, message: CoreMessage) {
+        let from = self.at.core;
         let queue = (self.at.node, from, core);
         *env.lane_load.entry(queue).or_default() += 1;
         let ready_us = env.lane_ready_us.entry(queue).or_default();
         *ready_us = (*ready_us).max(env.now_us + env.random.schedule.between(1, 20));
         let (after_us, to) = (*ready_us - env.now_us, CoreAt { core, ..self.at });
-        env.to_core(after_us, to, CoreInput::Lane { from, message });
+        env.to_core(after_us, to, CoreInput::Lane(InFlight { from, message }));
     }
 
     fn start_io(&mut self, env: &mut Env) {

@@ -13,23 +13,6 @@ use super::Core;
 use crate::disk::{LogKey, SimLog};
 use crate::env::Env;
 
-/// The outcome of a subscriber's read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReaderAnswer {
-    NotOwner,
-    /// The log has failed or is damaged.
-    Failed,
-    /// No record is readable at that offset yet.
-    Waits,
-    Trimmed {
-        base: u64,
-    },
-    /// Records may be read, all below `end`.
-    Reads {
-        end: u64,
-    },
-}
-
 impl Core {
     pub(crate) fn leader(&self, shard: usize) -> Option<&ShardLeader> {
         self.running
@@ -134,42 +117,6 @@ impl Core {
             false => HeldBackBy::Durability,
         };
         Readable::of(held_back, self.journal.durable_tail(stream_of(shard)))
-    }
-
-    /// The range of a shard's stream that a new subscriber may read. `None` if it would be refused.
-    #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
-    pub fn bounds_for_readers(&self, env: &Env, shard: usize) -> Option<Bounds> {
-        let key = stream_of(shard);
-        let is_served = self.leads_any(env, shard)
-            && !self.journal.has_failed()
-            && !self.journal.is_damaged(key);
-        match self.readable(env, shard) {
-            Readable::Below(end) if is_served => Some(Bounds {
-                oldest: Offset(self.journal.seen(key).base()),
-                end: Offset(end),
-                held_end: Offset(self.journal.durable_tail(key)),
-            }),
-            Readable::Below(_) | Readable::NoMark => None,
-        }
-    }
-
-    /// The outcome that a read at offset `from` would have now.
-    #[deprecated(since = "0.2.0", note = "the simulator does not call it")]
-    pub fn answer_reader(&self, env: &Env, shard: usize, from: u64) -> ReaderAnswer {
-        let key = stream_of(shard);
-        let end = self.readable(env, shard).end();
-        let base = self.journal.seen(key).base();
-        if !self.leads_any(env, shard) {
-            ReaderAnswer::NotOwner
-        } else if self.journal.has_failed() || self.journal.is_damaged(key) {
-            ReaderAnswer::Failed
-        } else if from >= end {
-            ReaderAnswer::Waits
-        } else if from < base {
-            ReaderAnswer::Trimmed { base }
-        } else {
-            ReaderAnswer::Reads { end }
-        }
     }
 
     /// The durable records in `from..end`, limited to `max_bytes` but at least one. `Err` has the log start offset

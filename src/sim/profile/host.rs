@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use felix_uring_catalog::etcd::notice::Notice;
 use felix_uring_engine::event_loop::host::{Host, Limits, Mesh, Network};
-use felix_uring_engine::event_loop::{Control, LaneMsg};
+use felix_uring_engine::event_loop::{Control, CoreMessage};
 use felix_uring_engine::metrics::CoreMetrics;
 use felix_uring_engine::transport::{
     ConnId, ConnStats, EndpointId, PumpEvent, ReadEnd, Side, StrayDatagram, StreamError, StreamId,
@@ -34,11 +34,11 @@ pub(super) type Clock = Rc<Cell<u64>>;
 pub(super) struct Io {
     pub controls: VecDeque<Control>,
     /// Messages from other cores, each with its sender.
-    pub received: VecDeque<(usize, LaneMsg)>,
+    pub received: VecDeque<(usize, CoreMessage)>,
     events: VecDeque<PumpEvent>,
     connections: Vec<Connection>,
     /// Messages to other cores, each with its receiver.
-    pub sent: Vec<(usize, LaneMsg)>,
+    pub sent: Vec<(usize, CoreMessage)>,
     pub notices: Vec<Notice>,
     /// New connections, each with the broker that it leads to.
     pub dialled: Vec<(ConnId, usize)>,
@@ -163,12 +163,12 @@ impl Host for ProfileHost {
 }
 
 impl Mesh for ProfileHost {
-    fn try_send(&mut self, to: usize, message: LaneMsg) -> Result<(), LaneMsg> {
+    fn try_send(&mut self, to: usize, message: CoreMessage) -> Result<(), CoreMessage> {
         self.io.borrow_mut().sent.push((to, message));
         Ok(())
     }
 
-    fn drain(&mut self, max: usize, mut each: impl FnMut(usize, LaneMsg)) -> usize {
+    fn drain(&mut self, max: usize, mut each: impl FnMut(usize, CoreMessage)) -> usize {
         let received = &mut self.io.borrow_mut().received;
         let count = received.len().min(max);
         for (from, message) in received.drain(..count) {

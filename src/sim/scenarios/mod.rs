@@ -5,21 +5,19 @@ use super::world::World;
 
 pub(super) struct Scenario {
     pub name: &'static str,
-    pub aliases: &'static [&'static str],
     /// Builds the simulated cluster from a seed. The `bool` says whether to print the run's events.
     pub world: fn(u64, bool) -> World,
     pub script: fn(&mut World),
 }
 
 /// Declares scenarios as `name: setup`, where `setup` describes the simulated cluster, and adds a unit test for each.
-/// An optional second name is an alias. The script is the function `name`, unless a closure follows `=>`.
+/// The script is the function `name`, unless a closure follows `=>`.
 macro_rules! scenarios {
     (@script $name:ident) => { $name };
     (@script $name:ident $script:expr) => { $script };
-    ($($name:ident $(| $alias:ident)?: $setup:expr $(=> $script:expr)?,)*) => {
+    ($($name:ident: $setup:expr $(=> $script:expr)?,)*) => {
         pub(super) const ALL: &[super::Scenario] = &[$(super::Scenario {
             name: stringify!($name),
-            aliases: &[$(stringify!($alias))?],
             world: |seed, is_shown| $setup.world(seed, is_shown),
             script: scenarios!(@script $name $($script)?),
         }),*];

@@ -40,7 +40,7 @@ scenarios! {
     a_former_leader_returns_with_a_damaged_surplus: Setup::quorum(3),
     the_newest_generation_is_on_a_short_log: Setup::quorum(3),
     refilled_counters_repair_their_leader: Setup { replicas: 2, ..Setup::quorum(3) },
-    a_leader_restarts_with_only_a_lagging_follower | a_report_of_a_restarted_leader: Setup::quorum(3),
+    a_leader_restarts_with_only_a_lagging_follower: Setup::quorum(3),
 }
 
 impl World {

@@ -136,7 +136,7 @@ impl<'a> Run<'a> {
             ShardLeader::begin_in_sync(spec, &logs, in_sync, |_| FollowerFacts::default())
         } else {
             cluster.eligible = (0..REPLICAS).collect();
-            ShardLeader::begin_unverified(spec, &logs)
+            ShardLeader::begin(spec, &logs)
         };
         Self {
             cluster,

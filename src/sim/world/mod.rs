@@ -24,7 +24,6 @@ use super::moves::PlannedMove;
 use super::network::Network;
 use super::queue::Queue;
 use super::random::{Choices, Random};
-use super::reports::Reports;
 use super::subscribers::Subscribers;
 use super::tenancy::Tenancy;
 use super::trace::Trace;
@@ -208,7 +207,6 @@ impl World {
             judge: Judge::new(plan.legacy_nodes.clone()),
             trace: Trace::new(is_shown),
             consumers: Consumers::default(),
-            reports: Reports::default(),
             faults: BTreeMap::new(),
             incarnation: vec![None; nodes],
             slow_factor: vec![1; nodes],
@@ -338,7 +336,6 @@ impl World {
             Event::Etcd(event) => self.on_etcd(event),
             Event::StopLeader(replacement) if self.env.etcd.is_on => self.crash(replacement.old),
             Event::StopLeader(replacement) => self.stop_leader(replacement),
-            Event::Report { at, shard, draft } => self.env.store_report(at, shard, draft),
             Event::WrongFile { node } => self.put_wrong_file(node),
             Event::FigureEight => self.on_figure_eight(),
             Event::Promote(replacement) => self.promote(replacement, None),

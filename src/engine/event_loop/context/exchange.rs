@@ -131,7 +131,6 @@ impl<H: Host> Context<H> {
         } else if core == self.index {
             self.exchange.replies.push_back((id, reply));
         } else {
-            let reply = super::message::to_public(reply);
             if let Err(message) = self.try_send(core, CoreMessage::Reply { id, reply }) {
                 self.defer(core, message);
             }

@@ -28,12 +28,11 @@ use storage_uring::ReadBatch;
 
 use super::event_chunk::EventChunk;
 use super::failure::Failure;
-use super::former;
 use super::publishers::Publishers;
 use super::runs::{Run, RunReply};
 use crate::transport::{EndpointId, StrayDatagram};
 
-/// Core to core. A core counts a deprecated variant as an internal fault and drops it.
+/// Core to core.
 pub enum CoreMessage {
     /// A datagram whose connection lives on the receiving core.
     Stray {
@@ -43,46 +42,7 @@ pub enum CoreMessage {
     /// Work on a shard of the receiving core, under the sender's request id.
     Request { id: u64, request: Box<Request> },
     /// The reply to the receiving core's request.
-    Reply { id: u64, reply: PublicReply },
-    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
-    Append(Box<former::LaneAppend>),
-    #[deprecated(since = "0.2.0", note = "cores send `Reply`")]
-    AppendDone {
-        ticket: u64,
-        result: former::AppendResult,
-    },
-    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
-    Cache(Box<former::LaneCache>),
-    #[deprecated(since = "0.2.0", note = "cores send `Reply`")]
-    CacheDone {
-        ticket: u64,
-        result: Result<CacheReply, CacheFailure>,
-    },
-    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
-    Group(Box<former::LaneGroup>),
-    #[deprecated(since = "0.2.0", note = "cores send `Reply`")]
-    GroupDone {
-        ask: u64,
-        result: Result<GroupReply, GroupRefusal>,
-    },
-    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
-    CancelPoll { ask: u64 },
-    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
-    Read(Box<former::LaneRead>),
-    #[deprecated(since = "0.2.0", note = "cores send `Reply`")]
-    ReadDone {
-        ticket: u64,
-        result: former::EventRead,
-    },
-    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
-    Replicate(Box<former::LaneReplicate>),
-    #[deprecated(since = "0.2.0", note = "cores send `Reply`")]
-    Replicated {
-        ticket: u64,
-        answer: ReplicateAnswer,
-    },
-    #[deprecated(since = "0.2.0", note = "cores send `Request`")]
-    CancelRead { shard: Arc<ShardId>, ticket: u64 },
+    Reply { id: u64, reply: Reply },
 }
 
 /// Work for the core that owns a shard.
@@ -393,21 +353,7 @@ pub enum ReadRequest {
     Value { at: u64 },
 }
 
-pub(crate) type Reply = Result<Response, Failure>;
-
-/// A [`Reply`] between cores. Its type is public, so the engine's failure travels as [`Response::Failed`].
-type PublicReply = Result<Response, CacheFailure>;
-
-pub(crate) fn to_public(reply: Reply) -> PublicReply {
-    Ok(reply.unwrap_or_else(Response::Failed))
-}
-
-pub(crate) fn of_public(reply: PublicReply) -> Reply {
-    match reply? {
-        Response::Failed(failure) => Err(failure),
-        response => Ok(response),
-    }
-}
+pub type Reply = Result<Response, Failure>;
 
 pub enum Response {
     Appended(Appended),
@@ -424,8 +370,6 @@ pub enum Response {
     Inspected(Inspection),
     Backup(BackupAnswer),
     Fetched(Box<FetchAnswer>),
-    /// Only between cores: see [`to_public`].
-    Failed(Failure),
 }
 
 #[derive(Debug)]

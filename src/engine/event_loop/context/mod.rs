@@ -10,7 +10,6 @@ mod event_chunk;
 mod exchange;
 mod failure;
 mod floors;
-mod former;
 mod gather;
 mod held;
 mod kept;
@@ -52,7 +51,7 @@ pub(super) use gather::BatchWaiter;
 pub use message::{Control, CoreMessage};
 pub(super) use message::{
     GroupTask, GroupWork, Inspection, Listing, Read, ReadRequest, Reply, Request, Response,
-    SharedBatches, StreamOp, StreamReply, TrimOp, TrimReply, WatchRead, Work, of_public,
+    SharedBatches, StreamOp, StreamReply, TrimOp, TrimReply, WatchRead, Work,
 };
 pub(super) use meters::{Admission, Meter, Throttled};
 pub(super) use publishers::Publishers;

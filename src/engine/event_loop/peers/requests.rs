@@ -332,8 +332,7 @@ impl<H: Host> PeerStream<'_, H> {
                 | Response::Group(_)
                 | Response::Groups(..)
                 | Response::Stream(_)
-                | Response::Inspected(_)
-                | Response::Failed(_),
+                | Response::Inspected(_),
             ) => self.close_for_fault("a peer's request got a reply of another kind"),
             Err(Failure::NeedsRoom(bytes)) => {
                 let detail = CacheFailure::room_detail(bytes);

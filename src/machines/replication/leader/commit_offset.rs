@@ -19,14 +19,13 @@ impl QuorumMark {
     /// The commit offset of `members` replicas, including the leader.
     ///
     /// `own_run_start` is the first offset of this leader's *run*: the log's newest generations, which this broker has
-    /// led with no other leader in between. With `Some`, nothing is committed until a majority holds a record of that
+    /// led with no other leader in between. Nothing is committed until a majority holds a record of that
     /// run, as in Raft: an inherited record may be on a majority and still be overwritten by a former leader's
-    /// uncommitted records of a higher generation. `Some(0)` means that nothing is inherited. Pass `None` if only
-    /// in-sync replicas recorded in the catalog can be promoted, which rules out such an overwrite.
-    pub fn new(members: usize, own_run_start: Option<u64>) -> Self {
+    /// uncommitted records of a higher generation. 0 means that nothing is inherited.
+    pub fn new(members: usize, own_run_start: u64) -> Self {
         Self {
             majority: members / 2 + 1,
-            floor: own_run_start.filter(|start| *start > 0),
+            floor: (own_run_start > 0).then_some(own_run_start),
             released: None,
             scratch: Vec::with_capacity(members),
         }
@@ -74,9 +73,7 @@ impl QuorumMark {
         self.floor.is_some() && self.released.is_none()
     }
 
-    /// Raises the commit offset to `mark`, a result of [`Self::candidate`]. If new leaders are chosen from the
-    /// followers that the catalog lists as caught up, the caller must first have stored there which followers hold
-    /// `mark`.
+    /// Raises the commit offset to `mark`, a result of [`Self::candidate`].
     pub fn release(&mut self, mark: u64) {
         if self.released.is_none_or(|released| mark > released) {
             self.released = Some(mark);
@@ -104,7 +101,7 @@ mod tests {
                     .filter(|digit| *digit < 5)
                     .collect();
                 for leader in 0..=4 {
-                    let mut mark = QuorumMark::new(members, None);
+                    let mut mark = QuorumMark::new(members, 0);
                     let got = candidate(&mut mark, leader, &positions);
                     let holds = |m: u64| {
                         leader >= m
@@ -119,7 +116,7 @@ mod tests {
 
     #[test]
     fn the_commit_offset_never_moves_back_and_stays_below_the_leaders_tail() {
-        let mut mark = QuorumMark::new(3, None);
+        let mut mark = QuorumMark::new(3, 0);
         assert_eq!(mark.get(), None);
         assert_eq!(candidate(&mut mark, 10, &[]), None, "one of three");
         assert_eq!(candidate(&mut mark, 10, &[7]), Some(7));
@@ -132,24 +129,24 @@ mod tests {
 
     #[test]
     fn a_slow_or_dead_member_delays_nothing() {
-        let mut mark = QuorumMark::new(3, None);
+        let mut mark = QuorumMark::new(3, 0);
         assert_eq!(candidate(&mut mark, 100, &[100]), Some(100));
         assert_eq!(candidate(&mut mark, 100, &[3, 100]), Some(100));
     }
 
     #[test]
     fn inherited_records_are_committed_only_with_one_of_this_leader() {
-        let mut mark = QuorumMark::new(3, Some(10));
+        let mut mark = QuorumMark::new(3, 10);
         assert_eq!(candidate(&mut mark, 10, &[10, 10]), None);
         assert_eq!(candidate(&mut mark, 12, &[10, 10]), None);
         assert_eq!(candidate(&mut mark, 12, &[11]), Some(11));
-        let mut fresh = QuorumMark::new(3, Some(0));
+        let mut fresh = QuorumMark::new(3, 0);
         assert_eq!(candidate(&mut fresh, 0, &[0]), Some(0));
     }
 
     #[test]
     fn one_replica_alone_is_its_own_majority() {
-        let mut mark = QuorumMark::new(1, None);
+        let mut mark = QuorumMark::new(1, 0);
         assert_eq!(candidate(&mut mark, 4, &[]), Some(4));
     }
 }

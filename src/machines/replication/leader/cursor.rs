@@ -291,11 +291,6 @@ impl Cursor {
         halted.or(self.holds_slot.then_some(HaltReason::NeedsBootstrap))
     }
 
-    #[deprecated(since = "0.2.0", note = "use `rebuild_reason`")]
-    pub fn made_anew(&self) -> Option<HaltReason> {
-        self.rebuild_reason()
-    }
-
     pub fn phase(&self) -> CursorPhase {
         if let Some(halt) = self.halt {
             return CursorPhase::Halted(halt.reason);

@@ -12,7 +12,7 @@
 //! Invariants:
 //! * I23, I24: the commit offset never exceeds the leader's synced tail and never falls, and a
 //!   majority has acknowledged it at this generation.
-//! * I25: on etcd, only the in-sync replicas' acknowledgements advance the commit offset.
+//! * I50: on etcd, only the in-sync replicas' acknowledgements advance the commit offset.
 //! * I27, I31: neither a halted follower nor an offset that its follower has not confirmed counts towards the commit
 //!   offset.
 //! * I28: after a `FencedEpoch` answer (a newer generation exists), no request is sent and the commit offset is frozen.
@@ -24,7 +24,6 @@
 mod answers;
 mod commit_offset;
 mod cursor;
-mod gate;
 mod halt;
 mod limits;
 mod opening;
@@ -42,7 +41,6 @@ mod tests;
 pub use answers::Answered;
 pub use commit_offset::QuorumMark;
 pub use cursor::{Ask, AskId, Asked, Cursor, CursorPhase, Fetched, LogView, PauseCause};
-pub use gate::{FollowerPosition, MajorityAlone, Report, ReportGate, ReportId, Submitted};
 pub use halt::HaltReason;
 pub use limits::ShipLimits;
 pub use opening::{LeadRefusal, LogStart, Opening, OpeningPhase, OwnRun};
@@ -51,7 +49,6 @@ pub use shard::{
     FollowerFacts, FollowerIdx, HaltedReplica, InSyncSpec, RebuildSlots, ShardEvent, ShardLeader,
     ShardSpec, Stuck, takeover_wait,
 };
-#[doc(hidden)]
 pub use speed::Speeds;
 pub use verify::Dispute;
 pub use waits::QuorumWaits;

@@ -251,7 +251,7 @@ impl Leader {
                     ShardLeader::begin_in_sync(spec, &starts, in_sync, facts)
                         .map_err(|it| it.to_string())
                 }),
-            None => ShardLeader::begin_unverified(spec, &starts).map_err(|it| it.to_string()),
+            None => ShardLeader::begin(spec, &starts).map_err(|it| it.to_string()),
         };
         match begun {
             Ok(mut machine) => {

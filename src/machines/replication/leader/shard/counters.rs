@@ -10,7 +10,7 @@
 
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
-use super::{RebuildSlots, ReportGate, ShardLeader, ShardSpec};
+use super::{RebuildSlots, ShardLeader, ShardSpec};
 use crate::replication::leader::opening::LogStart;
 use crate::replication::leader::verify::Standing;
 
@@ -62,7 +62,7 @@ impl CounterQuorum {
     }
 }
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     fn synced_ends(&self) -> Ends {
         Ends {
             values: self.logs[VALUES].synced,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use felix_uring_protocol::ids::NodeId;
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
-use super::{FollowerIdx, ReportGate, ShardLeader};
+use super::{FollowerIdx, ShardLeader};
 use crate::MonoTime;
 use crate::replication::leader::halt::HaltReason;
 use crate::replication::leader::status::Heard;
@@ -24,7 +24,7 @@ pub struct Stuck {
     pub is_dispensable: bool,
 }
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     /// From now on a replica with records is discarded only after [`Self::on_log_read`].
     pub fn guard_discards(&mut self) {
         for shipped in self.logs.iter_mut() {

@@ -1,10 +1,10 @@
 //! The invariants that a leader checks before it commits records, or has a follower discard or trim some.
 
-use super::{FollowerIdx, ReportGate, ShardEvent, ShardLeader};
+use super::{FollowerIdx, ShardEvent, ShardLeader};
 use crate::replication::leader::cursor::Want;
 use crate::replication::violation::{Violation, require};
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     /// The invariant for which this leader has closed its shard.
     pub fn violation(&self) -> Option<Violation> {
         self.violation
@@ -82,7 +82,7 @@ impl<G: ReportGate> ShardLeader<G> {
 mod tests {
     use super::*;
     use crate::MonoTime;
-    use crate::replication::leader::{LogStart, MajorityAlone, ShardSpec};
+    use crate::replication::leader::{LogStart, ShardSpec};
     use crate::replication::{LogState, ReplicaLog};
     use felix_uring_protocol::ids::{Generation, NodeId};
 
@@ -99,9 +99,7 @@ mod tests {
                 seed: 0,
             };
             let (log, state) = (ReplicaLog::Stream, LogState::default());
-            let mut leader =
-                ShardLeader::begin(spec, MajorityAlone, &[LogStart { log, state }]).unwrap();
-            leader.on_recorded(true);
+            let mut leader = ShardLeader::begin(spec, &[LogStart { log, state }]).unwrap();
             leader.on_log(log, 0, 5);
             leader.events.clear();
             leader.release(commit);

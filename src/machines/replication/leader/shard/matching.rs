@@ -8,7 +8,7 @@
 use felix_uring_protocol::ids::Generation;
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
-use super::{FollowerIdx, ReportGate, ShardLeader, ShippedLog};
+use super::{FollowerIdx, ShardLeader, ShippedLog};
 use crate::replication::history::{History, end_of};
 use crate::replication::leader::cursor::{Cursor, Want};
 use crate::replication::leader::status::{Heard, Surplus};
@@ -45,7 +45,7 @@ impl ShippedLog {
     }
 }
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     /// Attaches the generation history to a batch that is about to be sent, if the follower needs it. Later batches of
     /// the leader's own records go without.
     pub fn with_generations(

@@ -21,7 +21,6 @@ use felix_uring_protocol::wire::internal::ReplicaLog;
 use super::answers::{Answered, Context, Effects, RebuildStep};
 use super::commit_offset::QuorumMark;
 use super::cursor::{AskId, Asked, Cursor, Fetched, Want};
-use super::gate::{FollowerPosition, MajorityAlone, ReportGate, ReportId};
 use super::halt::HaltReason;
 use super::opening::{LeadRefusal, LogStart, Opening, OpeningPhase};
 use super::verify::{Dispute, OwnLog};
@@ -54,7 +53,7 @@ struct ShippedLog {
 
 /// The state of one shard that this broker leads, at one generation. The first log is the main log. The others are its
 /// companion logs; a follower's lag in them does not hold back the main log's commit offset.
-pub struct ShardLeader<G = MajorityAlone> {
+pub struct ShardLeader {
     spec: ShardSpec,
     logs: streaming::Logs,
     opening: Opening,
@@ -62,32 +61,27 @@ pub struct ShardLeader<G = MajorityAlone> {
     /// The offset at which this generation begins in the main log.
     floor: u64,
     committed: u64,
-    /// Whether followers are sent status requests and the commit offset.
-    asks_status: bool,
     verifying: Option<verifying::Verifying>,
     dispute: Option<Dispute>,
     violation: Option<Violation>,
-    gate: G,
     /// With etcd: the in-sync replicas, which decide the commit offset. `None` with a catalog file.
     in_sync: Option<Box<in_sync::InSync>>,
     /// With a catalog file, for a `quorum` cache: the commit offset of its counters.
     counter_quorum: Option<Box<counters::CounterQuorum>>,
     /// For a work queue: the first record that its groups can ask for.
     queue_start: Option<u64>,
-    /// The report of followers' offsets that `gate` is still storing in the catalog, and the commit offset, if any,
-    /// that may take effect once it is stored.
-    pending_report: Option<(ReportId, Option<u64>)>,
-    /// Reused buffer for the followers' offsets in a report to the catalog.
-    positions: Vec<FollowerPosition>,
     random: u64,
     events: VecDeque<ShardEvent>,
 }
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     /// Starts leading. `logs` is the on-disk state of the shard's logs: the main log first, then the
     /// companion logs in shipping order. Fails if a log has accepted a newer generation, or had another
     /// leader at this one.
-    pub fn begin(spec: ShardSpec, gate: G, logs: &[LogStart]) -> Result<Self, LeadRefusal> {
+    ///
+    /// The logs may be incomplete, so the leader first requests its followers' statuses, and stays closed while they show
+    /// that it lacks committed records.
+    pub fn begin(spec: ShardSpec, logs: &[LogStart]) -> Result<Self, LeadRefusal> {
         let mut shipped = Vec::with_capacity(logs.len());
         let mut events = VecDeque::new();
         let mut floor = 0;
@@ -130,28 +124,27 @@ impl<G: ReportGate> ShardLeader<G> {
         let followers = spec.followers.len();
         let mut leader = Self {
             opening: Opening::new(followers, events.len()),
-            mark: QuorumMark::new(followers + 1, G::COMPARES_LOGS.then_some(run_start)),
+            mark: QuorumMark::new(followers + 1, run_start),
             floor,
             // Count the base as committed, since only committed records are trimmed. Otherwise a follower's bootstrap
             // would wait for the commit offset to reach the base, and the commit offset would wait for that follower.
             committed: logs
                 .first()
                 .map_or(0, |log| log.state.commit.max(log.state.base)),
-            gate,
             in_sync: None,
             counter_quorum: None,
             queue_start: None,
-            asks_status: false,
             verifying: None,
             dispute: None,
             violation: None,
-            pending_report: None,
-            positions: Vec::with_capacity(followers),
             random: spec.seed,
             logs: streaming::Logs::new(shipped),
             events,
             spec,
         };
+        if followers > 0 {
+            leader.start_verifying(logs);
+        }
         leader.after_opening_step(OpeningPhase::Recording);
         Ok(leader)
     }
@@ -215,11 +208,6 @@ impl<G: ReportGate> ShardLeader<G> {
             && self.can_refill(at, usize::from(follower.0), now)
             && self.may_be_filled(at, follower, now)
             && self.may_discard(at, usize::from(follower.0));
-        // I29: a follower that a stored report allows to be promoted must not discard its replica.
-        let is_unnamed = want != Want::Rebuild || self.gate.is_unnamed(usize::from(follower.0));
-        if !is_unnamed {
-            self.unname_the_halted();
-        }
         let view = self.view(at);
         let mut limits = self.spec.limits;
         if let (0, Want::Fetch { from }) = (at, want) {
@@ -241,7 +229,7 @@ impl<G: ReportGate> ShardLeader<G> {
         let cursor = &mut shipped.cursors[usize::from(follower.0)];
         cursor.on_time(now);
         if want == Want::Rebuild {
-            if !is_unnamed || !may_rebuild || !slots.try_take() {
+            if !may_rebuild || !slots.try_take() {
                 if let Some(halt) = &mut cursor.halt {
                     halt.retry_at = now + limits.slot_poll;
                 }
@@ -533,7 +521,7 @@ impl<G: ReportGate> ShardLeader<G> {
             cursor.on_view();
             // A reloaded catalog file suggests that an operator repaired something, so request halted replicas'
             // statuses again.
-            if self.asks_status && self.in_sync.is_none() {
+            if self.in_sync.is_none() {
                 cursor.look_again();
             }
         }
@@ -586,7 +574,7 @@ impl<G: ReportGate> ShardLeader<G> {
     }
 }
 
-impl<G> std::fmt::Debug for ShardLeader<G> {
+impl std::fmt::Debug for ShardLeader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ShardLeader")
             .field("generation", &self.spec.generation)

@@ -3,14 +3,14 @@
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
 use super::ShippedLog;
-use super::{FollowerIdx, ReportGate, ShardLeader};
+use super::{FollowerIdx, ShardLeader};
 use crate::MonoTime;
 use crate::replication::leader::cursor::{Cursor, LogView, Want};
 use crate::replication::leader::halt::HaltReason;
 use crate::replication::leader::opening::OpeningPhase;
 use crate::replication::types::is_a_state;
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     pub(super) fn may_ship(&self) -> bool {
         matches!(self.opening(), OpeningPhase::Probing | OpeningPhase::Open)
     }

@@ -3,7 +3,7 @@
 
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
-use super::{ReportGate, ShardLeader, ShippedLog};
+use super::{ShardLeader, ShippedLog};
 use crate::MonoTime;
 use crate::replication::leader::answers::{Context, Effects};
 use crate::replication::leader::cursor::{Cursor, Want};
@@ -35,7 +35,7 @@ impl ShippedLog {
     }
 }
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     /// Says that the stream is a work queue whose groups can ask for the records from `start` on, or that it is none. A
     /// follower that lacks such a record is not handed the shard.
     pub fn set_queue_start(&mut self, start: Option<u64>) {

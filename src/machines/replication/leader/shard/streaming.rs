@@ -10,7 +10,7 @@ use std::ops::{Deref, DerefMut, Index, IndexMut, Range};
 use felix_uring_protocol::ids::Generation;
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
-use super::{FollowerIdx, ReportGate, ShardLeader, ShippedLog};
+use super::{FollowerIdx, ShardLeader, ShippedLog};
 use crate::MonoTime;
 use crate::replication::leader::answers::{Answered, Context, Effects};
 use crate::replication::leader::cursor::{AskId, Cursor, Sent, Want};
@@ -134,7 +134,7 @@ impl Cursor {
     }
 }
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     /// Call it after an input that may have made the companion logs idle.
     pub(super) fn note_idle_companions(&mut self) {
         if !self.logs.has_idle_companions {

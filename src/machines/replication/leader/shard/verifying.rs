@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use super::counters::{COUNTERS, CounterQuorum};
-use super::{RebuildSlots, ReportGate, ShardEvent, ShardLeader, ShardSpec};
+use super::{RebuildSlots, ShardEvent, ShardLeader};
 use crate::MonoTime;
 use crate::replication::leader::cursor::Cursor;
 use crate::replication::leader::halt::HaltReason;
-use crate::replication::leader::opening::{LeadRefusal, LogStart, Opening, OpeningPhase};
+use crate::replication::leader::opening::{LogStart, Opening, OpeningPhase};
 use crate::replication::leader::status::Heard;
 use crate::replication::leader::verify::{Dispute, Standing, is_elected};
 
@@ -31,31 +31,23 @@ pub(super) struct Verifying {
 }
 
 impl ShardLeader {
-    /// As [`Self::begin`], for a leader whose logs may be incomplete. It first requests its
-    /// followers' statuses, and stays closed while they show that it lacks committed records.
-    pub fn begin_unverified(spec: ShardSpec, logs: &[LogStart]) -> Result<Self, LeadRefusal> {
-        let mut leader = Self::begin(spec, super::MajorityAlone, logs)?;
-        let followers = leader.spec.followers.len();
-        if followers > 0 {
-            let records: Vec<ShardEvent> = leader.events.drain(..).collect();
-            // `Opening` waits for one `on_recorded` call per `Record` event. The `+ 1` makes it wait for another, which
-            // `verify` makes once the check passes.
-            leader.opening = Opening::new(followers, records.len() + 1);
-            leader.verifying = Some(Verifying {
-                must_claim: records.is_empty(),
-                records,
-                until: None,
-                expected: followers,
-            });
-            leader.asks_status = true;
-            leader.counter_quorum = CounterQuorum::of(&leader.spec, logs);
-            (0..followers).for_each(|place| leader.ask_again(place));
-        }
-        Ok(leader)
+    /// Holds back the `Record` events, and requests every follower's status.
+    pub(super) fn start_verifying(&mut self, logs: &[LogStart]) {
+        let followers = self.spec.followers.len();
+        let records: Vec<ShardEvent> = self.events.drain(..).collect();
+        // `Opening` waits for one `on_recorded` call per `Record` event. The `+ 1` makes it wait for another, which
+        // `verify` makes once the check passes.
+        self.opening = Opening::new(followers, records.len() + 1);
+        self.verifying = Some(Verifying {
+            must_claim: records.is_empty(),
+            records,
+            until: None,
+            expected: followers,
+        });
+        self.counter_quorum = CounterQuorum::of(&self.spec, logs);
+        (0..followers).for_each(|place| self.ask_again(place));
     }
-}
 
-impl<G: ReportGate> ShardLeader<G> {
     pub fn is_verifying(&self) -> bool {
         self.verifying.is_some()
     }
@@ -67,7 +59,7 @@ impl<G: ReportGate> ShardLeader<G> {
 
     pub(super) fn ask_again(&mut self, place: usize) {
         for (at, shipped) in self.logs.iter_mut().enumerate() {
-            if let Some(cursor) = shipped.cursors.get_mut(place).filter(|_| self.asks_status) {
+            if let Some(cursor) = shipped.cursors.get_mut(place) {
                 cursor.look_again();
                 cursor.exchange.restart(at == 0);
             }
@@ -244,7 +236,7 @@ impl<G: ReportGate> ShardLeader<G> {
     /// Whether every later leader will hold the records that this one inherited: either every replica holds them, or a
     /// majority does and also has this generation in its generation history.
     pub(super) fn is_inheritance_safe(&self) -> bool {
-        let Some(main) = self.logs.first().filter(|_| self.asks_status) else {
+        let Some(main) = self.logs.first().filter(|main| !main.cursors.is_empty()) else {
             return false;
         };
         let holders = (0..main.cursors.len())

@@ -3,12 +3,12 @@
 use felix_uring_protocol::ids::{Generation, NodeId};
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
-use super::{FollowerIdx, HaltedReplica, ReportGate, ShardLeader, ShippedLog};
+use super::{FollowerIdx, HaltedReplica, ShardLeader, ShippedLog};
 use crate::replication::leader::cursor::{Cursor, CursorPhase};
 use crate::replication::leader::opening::OpeningPhase;
 use crate::replication::types::is_main;
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     pub fn generation(&self) -> Generation {
         self.spec.generation
     }
@@ -56,24 +56,6 @@ impl<G: ReportGate> ShardLeader<G> {
         let shipped_to = shipped.cursors.iter().filter(|c| c.is_shipped_to());
         let answered = shipped_to.map(|cursor| cursor.position().unwrap_or(0));
         answered.fold(shipped.synced, u64::min)
-    }
-
-    #[deprecated(since = "0.2.0", note = "use `replicated_offset`")]
-    pub fn held_by_heirs(&self, log: ReplicaLog) -> u64 {
-        self.replicated_offset(log)
-    }
-
-    /// Retention may trim records of `log` below this offset; `u64::MAX` means no bound.
-    ///
-    /// The main log of a `Quorum` shard is trimmed only below what is known to be committed. Otherwise
-    /// uncommitted records would be gone, and the followers that lack them could not be filled without
-    /// a hole.
-    pub fn may_forget_below(&self, log: ReplicaLog) -> u64 {
-        let is_main = self.logs.first().is_some_and(|main| main.log == log);
-        match is_main && self.spec.is_quorum {
-            true => self.committed.max(self.mark.get().unwrap_or(0)),
-            false => u64::MAX,
-        }
     }
 
     /// The offset at which this generation begins in the main log.

@@ -78,6 +78,7 @@ impl Rig {
         Self {
             lead: Lead {
                 leader,
+                is_foreign: false,
                 slots: Slots { free: Cell::new(1) },
                 now: MonoTime::ZERO,
                 events: Vec::new(),

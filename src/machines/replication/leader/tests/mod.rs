@@ -6,7 +6,6 @@ mod in_sync;
 mod linger;
 mod opening;
 mod rebuild;
-mod reports;
 mod scenarios;
 mod shipping;
 mod starts;
@@ -51,10 +50,12 @@ impl RebuildSlots for Slots {
 
 /// A shard led by `a` with the followers `b`, `c`, ... and a clock of its own.
 pub(super) struct Lead {
-    pub leader: ShardLeader<MajorityAlone>,
+    pub leader: ShardLeader,
     pub slots: Slots,
     pub now: MonoTime,
     pub events: Vec<ShardEvent>,
+    /// The followers are of another implementation, and refuse status requests before the test sees them.
+    pub is_foreign: bool,
 }
 
 /// A main log in which `b` wrote the records below `start` at generation 1, and `a` the rest at generation 3.
@@ -101,14 +102,43 @@ pub(super) fn spec(followers: usize, is_quorum: bool) -> ShardSpec {
 }
 
 impl Lead {
-    pub(super) fn with(spec: ShardSpec, logs: &[LogStart]) -> Self {
-        let mut lead = Self {
-            leader: ShardLeader::begin(spec, MajorityAlone, logs).unwrap(),
+    /// A leader that has yet to request its followers' statuses.
+    pub(super) fn unverified(spec: ShardSpec, logs: &[LogStart]) -> Self {
+        Self {
+            leader: ShardLeader::begin(spec, logs).unwrap(),
             slots: Slots { free: Cell::new(1) },
             now: MonoTime::from_micros(1_000_000),
             events: Vec::new(),
-        };
+            is_foreign: false,
+        }
+    }
+
+    /// A leader of foreign followers, which is about to record its generation.
+    pub(super) fn recording(spec: ShardSpec, logs: &[LogStart]) -> Self {
+        let followers = spec.followers.len() as u16;
+        let mut lead = Self::unverified(spec, logs);
+        lead.is_foreign = true;
+        for follower in (0..followers).map(FollowerIdx) {
+            for _ in logs {
+                let (log, asked) = lead
+                    .leader
+                    .next_ask(follower, lead.now, &lead.slots)
+                    .unwrap();
+                lead.refuse_status(follower, log, asked);
+            }
+        }
         lead.collect();
+        lead
+    }
+
+    fn refuse_status(&mut self, follower: FollowerIdx, log: ReplicaLog, asked: Asked) {
+        assert!(matches!(asked.ask, Ask::Status { .. }), "{asked:?}");
+        self.answer_log(follower, log, asked.id, refused(PeerCode::Malformed));
+    }
+
+    /// A leader of foreign followers, which is about to probe them.
+    pub(super) fn with(spec: ShardSpec, logs: &[LogStart]) -> Self {
+        let mut lead = Self::recording(spec, logs);
         let to_record = lead.count(|event| matches!(event, ShardEvent::Record { .. }));
         for _ in 0..to_record {
             lead.leader.on_recorded(true);
@@ -173,7 +203,13 @@ impl Lead {
         let wanted = self.leader.wants(follower, self.now);
         let asked = self.leader.next_ask(follower, self.now, &self.slots);
         assert!(wanted || asked.is_none(), "wants() knows of every ask");
-        asked
+        match asked {
+            Some((log, asked)) if self.is_foreign && matches!(asked.ask, Ask::Status { .. }) => {
+                self.refuse_status(follower, log, asked);
+                self.ask(follower)
+            }
+            _ => asked,
+        }
     }
 
     pub(super) fn ask_main(&mut self, follower: FollowerIdx) -> Option<Asked> {

@@ -6,11 +6,14 @@ use super::*;
 fn records_its_generation_before_it_probes_and_probes_before_it_opens() {
     let mut start = main_log(0, 5, 5);
     start.state.accepted = Generation(1);
-    let mut leader = ShardLeader::begin(spec(2, true), MajorityAlone, &[start]).unwrap();
-    assert_eq!(leader.poll_event(), Some(ShardEvent::Record { log: MAIN }));
-    assert_eq!(leader.poll_event(), None);
-    let slots = Slots { free: Cell::new(1) };
-    let now = MonoTime::ZERO;
+    let Lead {
+        mut leader,
+        slots,
+        now,
+        events,
+        ..
+    } = Lead::recording(spec(2, true), &[start]);
+    assert_eq!(events, [ShardEvent::Record { log: MAIN }]);
     assert_eq!(leader.next_ask(B, now, &slots), None, "nothing leaves yet");
     leader.on_recorded(true);
     assert_eq!(leader.opening(), OpeningPhase::Probing);
@@ -29,7 +32,7 @@ fn records_its_generation_before_it_probes_and_probes_before_it_opens() {
 fn a_broker_that_cannot_record_its_generation_never_opens() {
     let mut start = main_log(0, 5, 5);
     start.state.accepted = Generation(1);
-    let mut leader = ShardLeader::begin(spec(2, true), MajorityAlone, &[start]).unwrap();
+    let mut leader = Lead::recording(spec(2, true), &[start]).leader;
     leader.on_recorded(false);
     assert_eq!(leader.opening(), OpeningPhase::Failed);
     assert!(!leader.wants(B, MonoTime::ZERO));
@@ -39,7 +42,7 @@ fn a_broker_that_cannot_record_its_generation_never_opens() {
 fn an_older_generation_than_accepted_is_refused() {
     let mut start = main_log(0, 0, 0);
     start.state.accepted = Generation(4);
-    let refused = ShardLeader::begin(spec(2, true), MajorityAlone, &[start]);
+    let refused = ShardLeader::begin(spec(2, true), &[start]);
     assert!(matches!(refused, Err(LeadRefusal::OlderGeneration { .. })));
 }
 

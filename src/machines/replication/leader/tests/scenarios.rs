@@ -235,94 +235,6 @@ fn what_the_leaders_disk_undid_is_shipped_to_nobody_and_its_offsets_are_used_aga
     assert_eq!(lead.leader.mark(), Some(12));
 }
 
-/// A model of the catalog, which holds the leader's latest report of its in-sync replicas. It refuses a promotion if
-/// that report has changed since the planner read it.
-#[derive(Default)]
-struct StoredReports {
-    revision: u64,
-    /// The followers that the stored report lists as in sync.
-    named: Vec<usize>,
-}
-
-/// Passes the leader's reports to `StoredReports`. A report stays pending until the test calls `store`.
-#[derive(Default)]
-struct ToCatalog {
-    catalog: std::rc::Rc<std::cell::RefCell<StoredReports>>,
-    submitted: std::rc::Rc<Cell<u64>>,
-    named: std::rc::Rc<std::cell::RefCell<Vec<usize>>>,
-}
-
-impl ReportGate for ToCatalog {
-    const COMPARES_LOGS: bool = false;
-
-    fn submit(&mut self, report: &Report<'_>) -> Submitted {
-        *self.named.borrow_mut() = report.caught_up().collect();
-        self.submitted.set(self.submitted.get() + 1);
-        Submitted::Pending(ReportId(self.submitted.get()))
-    }
-
-    fn is_unnamed(&self, follower: usize) -> bool {
-        !self.catalog.borrow().named.contains(&follower)
-    }
-}
-
-impl ToCatalog {
-    /// Stores the newest submitted report, and returns its id.
-    fn store(&self) -> ReportId {
-        let mut catalog = self.catalog.borrow_mut();
-        catalog.revision += 1;
-        catalog.named = self.named.borrow().clone();
-        ReportId(self.submitted.get())
-    }
-}
-
-impl StoredReports {
-    /// The followers that a planner may promote, or `None` if the report has changed since it read `revision`.
-    fn promote(&self, revision: u64) -> Option<Vec<usize>> {
-        (self.revision == revision).then(|| self.named.clone())
-    }
-}
-
-#[test]
-fn a_promotion_on_a_replaced_report_is_refused_and_planned_again() {
-    let gate = ToCatalog::default();
-    let handle = ToCatalog {
-        catalog: gate.catalog.clone(),
-        submitted: gate.submitted.clone(),
-        named: gate.named.clone(),
-    };
-    let mut leader = ShardLeader::begin(spec(2, true), gate, &[main_log(0, 0, 10)]).unwrap();
-    let slots = Slots { free: Cell::new(1) };
-    let now = MonoTime::ZERO;
-    let answer = |leader: &mut ShardLeader<ToCatalog>, follower, end: u64| {
-        let (_, asked) = leader.next_ask(follower, now, &slots).unwrap();
-        if let Ask::Fetch { .. } = asked.ask {
-            let fetched = Fetched::Records {
-                end: Offset(end),
-                bytes: 1,
-            };
-            assert!(leader.on_fetched(follower, MAIN, asked.id, fetched, now));
-        }
-        leader.on_answer(follower, MAIN, asked.id, ok(end), now, &slots);
-    };
-    answer(&mut leader, B, 10);
-    // The first report lists follower b, and a planner reads it.
-    leader.on_report(handle.store(), true);
-    let r1 = handle.catalog.borrow().revision;
-    assert_eq!(handle.catalog.borrow().named, [0]);
-    assert_eq!(leader.mark(), Some(10));
-    // Follower c overtakes b. Once the second report, which lists only c, is stored, the commit offset advances to 20.
-    leader.on_log(MAIN, 0, 20);
-    answer(&mut leader, C, 10);
-    answer(&mut leader, C, 20);
-    assert_eq!(leader.mark(), Some(10), "R2 is not stored yet");
-    leader.on_report(handle.store(), true);
-    assert_eq!(leader.mark(), Some(20));
-    let catalog = handle.catalog.borrow();
-    assert_eq!(catalog.promote(r1), None, "the report has moved");
-    assert_eq!(catalog.promote(catalog.revision), Some(vec![1]), "c alone");
-}
-
 #[test]
 fn a_leader_that_slept_through_its_successor_acknowledges_nothing() {
     // The leader is paused between an append and its commit, while another broker starts generation 4.
@@ -344,55 +256,35 @@ fn a_leader_that_slept_through_its_successor_acknowledges_nothing() {
 }
 
 #[test]
-fn retention_keeps_what_no_majority_holds() {
-    let mut lead = Lead::with(spec(2, true), &[main_log(0, 0, 10)]);
-    assert_eq!(lead.leader.may_forget_below(MAIN), 0, "no mark yet");
-    lead.answer_probe(B, ok(10));
-    lead.answer_probe(C, ok(10));
-    assert_eq!(lead.leader.may_forget_below(MAIN), 10);
-    // Both followers go down; the leader writes on.
+fn a_follower_below_the_base_is_bootstrapped_at_or_below_the_commit_offset() {
+    let mut lead = Lead::caught_up(10);
     lead.append(500);
-    assert_eq!(lead.leader.may_forget_below(MAIN), 10);
-    // Follower b returns and is sent every record that it missed, since retention has kept them.
     let id = lead.send(B, 500);
     lead.answer(B, id, ok(500));
-    assert_eq!(lead.leader.may_forget_below(MAIN), 500);
     // Retention trims committed records. Follower c ends below the new base, and may be bootstrapped there.
     lead.leader.on_log(MAIN, 400, 500);
     let asked = lead.ask_main(C).expect("c is told where the log begins");
     assert_eq!(asked.ask, Ask::Bootstrap { base: Offset(400) });
     assert!(lead.leader.mark() >= Some(400), "never above the mark");
-
-    // A new leader trims nothing until it knows a commit offset.
-    let fresh = Lead::with(spec(2, true), &[main_log(50, 100, 120)]);
-    assert_eq!(fresh.leader.may_forget_below(MAIN), 50);
-    // With `leader` consistency, retention does not wait for the followers.
-    let alone = Lead::with(spec(2, false), &[main_log(0, 0, 10)]);
-    assert_eq!(alone.leader.may_forget_below(MAIN), u64::MAX);
 }
 
 #[test]
-fn a_new_generation_begins_without_a_report() {
-    // The leader of generation 3 starts generation 4 with the same followers, and must report them as in sync again.
-    let mut next = spec(2, true);
-    next.generation = Generation(4);
-    let gate = ToCatalog::default();
-    let submitted = gate.submitted.clone();
-    let mut leader = ShardLeader::begin(next, gate, &[main_log(0, 0, 10)]).unwrap();
-    leader.on_recorded(true);
-    assert_eq!(
-        (leader.mark(), submitted.get()),
-        (None, 0),
-        "nothing is carried over"
-    );
-    let slots = Slots { free: Cell::new(1) };
-    let (_, asked) = leader.next_ask(B, MonoTime::ZERO, &slots).unwrap();
-    leader.on_answer(B, MAIN, asked.id, ok(10), MonoTime::ZERO, &slots);
-    assert_eq!(submitted.get(), 1, "its own report, of answers at 4");
-    assert_eq!(leader.mark(), None, "which is not stored yet");
-    // Id 9 stands for a report of the previous generation. Storing it commits nothing in this generation.
-    leader.on_report(ReportId(9), true);
-    assert_eq!(leader.mark(), None);
-    leader.on_report(ReportId(1), true);
-    assert_eq!(leader.mark(), Some(10));
+fn a_resumed_follower_can_complete_the_majority() {
+    let mut shard = Lead::with(spec(3, true), &[main_log(0, 0, 10)]);
+    shard.answer_probe(B, ok(10));
+    shard.answer_probe(C, ok(10));
+    let d = FollowerIdx(2);
+    shard.answer_probe(d, ok(10));
+    shard.append(11);
+    let id = shard.send(C, 11);
+    shard.answer(C, id, ok(11));
+    assert_eq!(shard.leader.mark(), Some(10), "two of four");
+    shard.append(12);
+    let id = shard.send(C, 12);
+    shard.answer(C, id, refused(PeerCode::Unauthorized));
+    let id = shard.send(B, 12);
+    shard.answer(B, id, ok(12));
+    assert_eq!(shard.leader.mark(), Some(10), "c, halted, is not counted");
+    shard.leader.on_view();
+    assert_eq!(shard.leader.mark(), Some(11));
 }

@@ -6,10 +6,7 @@ use super::*;
 use crate::replication::types::{ReplicaStatus, ReplicateBody};
 
 fn unverified(start: u64, tail: u64) -> Lead {
-    let mut lead = Lead::main(0, start, tail);
-    let logs = [main_log(0, start, tail)];
-    lead.leader = ShardLeader::begin_unverified(spec(2, true), &logs).unwrap();
-    lead
+    Lead::unverified(spec(2, true), &[main_log(0, start, tail)])
 }
 
 fn holds(generation: u64, tail: u64) -> Answered {
@@ -134,8 +131,7 @@ fn positions_that_only_a_follower_holds_are_rebuilt_unless_its_dead_letters_stay
             ..main_log(0, tail, tail)
         };
         let logs = [log(MAIN, 10), log(companions[0], 2), log(companions[1], 8)];
-        let mut lead = Lead::with(spec(2, true), &logs);
-        lead.leader = ShardLeader::begin_unverified(spec(2, true), &logs).unwrap();
+        let mut lead = Lead::unverified(spec(2, true), &logs);
         for (generation, tail) in [(1, 10), letters, positions] {
             let (log, asked) = lead.ask(B).expect("a status request");
             lead.answer_log(B, log, asked.id, holds(generation, tail));
@@ -184,8 +180,7 @@ fn an_idle_companion_log_is_matched_again_after_a_reconnection_even_if_emptied()
                 ..main_log(base, 2, 2)
             },
         ];
-        let mut lead = Lead::with(spec(2, true), &logs);
-        lead.leader = ShardLeader::begin_unverified(spec(2, true), &logs).unwrap();
+        let mut lead = Lead::unverified(spec(2, true), &logs);
         for follower in [B, C] {
             answer_all(&mut lead, follower, &logs);
         }

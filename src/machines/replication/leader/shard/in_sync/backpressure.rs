@@ -10,7 +10,7 @@ use felix_uring_catalog::etcd::planned::PlannedChange;
 use felix_uring_protocol::ids::NodeId;
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
-use super::super::{FollowerIdx, ReportGate, ShardLeader};
+use super::super::{FollowerIdx, ShardLeader};
 use super::lag_limit::{LagLimit, Position};
 use super::progress::{NEAR, Offsets};
 use super::{Follower, InSync};
@@ -155,7 +155,7 @@ impl InSync {
     }
 }
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     /// Call it when the machine begins, and with each catalog.
     #[doc(hidden)]
     pub fn on_planned_change(&mut self, change: PlannedChange) {

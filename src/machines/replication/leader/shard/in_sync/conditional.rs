@@ -5,7 +5,7 @@
 //! consistency the leader acknowledges alone once its follower has left the in-sync set. That follower cannot be
 //! promoted, and rejoins the in-sync set only when it holds every such write that was acknowledged meanwhile.
 
-use super::super::{ReportGate, ShardLeader};
+use super::super::ShardLeader;
 use super::{Follower, InSync};
 
 impl InSync {
@@ -14,7 +14,7 @@ impl InSync {
     }
 }
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     /// Advances and returns the promised offset: every replica that may be promoted, now or later, holds the
     /// main log below it.
     pub fn promise(&mut self) -> u64 {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use felix_uring_catalog::etcd::notice::Proposed;
 use felix_uring_catalog::etcd::planned::LOAD_PATIENCE;
 
-use super::super::{FollowerIdx, ReportGate, ShardLeader};
+use super::super::{FollowerIdx, ShardLeader};
 use super::InSync;
 use crate::MonoTime;
 
@@ -149,7 +149,7 @@ impl InSync {
     }
 }
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     pub(super) fn check_successor(&self, set: &mut InSync) {
         let successor = set.followers.iter().position(|it| it.facts.is_successor);
         set.hand_over.is_barred = successor.is_some_and(|place| self.lacks_kept_records(place));

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::super::{FollowerIdx, ReportGate, ShardLeader};
+use super::super::{FollowerIdx, ShardLeader};
 use crate::MonoTime;
 use crate::replication::leader::status::Heard;
 
@@ -18,7 +18,7 @@ pub fn takeover_wait(lease: Duration, may_be_older: bool) -> Duration {
     lease * if may_be_older { OLDER_LEASES } else { 1 } * 4 / 3
 }
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     /// Extends the lease that `follower` grants this leader: it has accepted a main-log request sent at `sent_at`.
     pub fn on_granted(&mut self, follower: FollowerIdx, sent_at: MonoTime) {
         if let Some(set) = &mut self.in_sync {

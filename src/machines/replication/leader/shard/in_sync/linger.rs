@@ -6,7 +6,7 @@
 //!
 //! Invariant I97: nothing waits for a record that lingers, and the time for which it does counts against no follower.
 
-use super::super::{FollowerIdx, ReportGate, ShardLeader};
+use super::super::{FollowerIdx, ShardLeader};
 use super::{Follower, InSync};
 use crate::MonoTime;
 
@@ -35,7 +35,7 @@ impl InSync {
     }
 }
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     /// Lets records linger from now on. The driver must call [`Self::end_linger`] within the patience of each.
     #[doc(hidden)]
     pub fn allow_linger(&mut self) {

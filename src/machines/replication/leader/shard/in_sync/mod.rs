@@ -32,7 +32,7 @@ use felix_uring_catalog::etcd::shard::{Replica, min_in_sync};
 use felix_uring_catalog::etcd::values::Id;
 use felix_uring_protocol::ids::{Generation, NodeId};
 
-use super::{FollowerIdx, ReportGate, ShardEvent, ShardLeader};
+use super::{FollowerIdx, ShardEvent, ShardLeader};
 use crate::MonoTime;
 use crate::replication::leader::halt::HaltReason;
 use backpressure::Role;
@@ -197,7 +197,7 @@ impl InSync {
     }
 }
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     /// Updates the in-sync set, the commit offsets and the hand-over. Call it after each input, before `poll_proposal`
     /// and `poll_event`. `heard_at` returns when a broker last answered for any shard.
     #[inline]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use felix_uring_protocol::ids::NodeId;
 
-use super::super::{ReportGate, ShardLeader, ShippedLog};
+use super::super::{ShardLeader, ShippedLog};
 use super::InSync;
 use super::probation::Probation;
 use crate::MonoTime;
@@ -135,7 +135,7 @@ impl Progress {
     }
 }
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     /// With etcd: the followers that are not nearly caught up. Also checks the current round's length against `now`,
     /// because `is_near` may be out of date.
     pub fn behind(&self, now: MonoTime) -> impl Iterator<Item = &NodeId> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use felix_uring_protocol::ids::NodeId;
 
-use super::super::{ReportGate, ShardLeader, ShardSpec};
+use super::super::{ShardLeader, ShardSpec};
 use super::{Follower, FollowerFacts, InSync, InSyncSpec};
 use crate::MonoTime;
 use crate::replication::leader::cursor::Want;
@@ -31,7 +31,7 @@ impl ShardLeader {
         // shorten the delay before a probe is retried.
         spec.limits.probe_base /= 8;
         let followers = spec.followers.iter().map(|_| Follower::default()).collect();
-        let mut leader = Self::begin_unverified(spec, logs)?;
+        let mut leader = Self::begin(spec, logs)?;
         for (log, start) in leader.logs.iter_mut().zip(logs) {
             log.own.accept_loss(in_sync.accepted_loss, &start.state);
         }
@@ -49,7 +49,7 @@ impl ShardLeader {
     }
 }
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     /// Returns whether enough followers have answered the status request for the shard to open, and whether a
     /// registered, reachable follower has yet to answer. `None` with a catalog file.
     pub(in super::super) fn witnesses(

@@ -4,7 +4,7 @@
 
 use felix_uring_protocol::ids::Generation;
 
-use super::super::{ReportGate, ShardLeader, ShippedLog};
+use super::super::{ShardLeader, ShippedLog};
 use super::InSync;
 use crate::MonoTime;
 
@@ -69,7 +69,7 @@ impl InSync {
     }
 }
 
-impl<G: ReportGate> ShardLeader<G> {
+impl ShardLeader {
     /// [`Self::review`] on its short path. `None` if the full review must follow.
     #[inline]
     pub(super) fn review_steady(&mut self, now: MonoTime) -> Option<()> {
