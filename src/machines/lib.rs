@@ -11,7 +11,7 @@
 //! * [`forward`], [`forward_order`]: retries and ordering of forwarded requests.
 //! * [`ownership`]: whether this broker may serve a request for a shard.
 //! * [`replication`]: leaders, followers, commit offsets, in-sync replicas and leases.
-//! * [`client_code`], [`client_session`]: client errors, connections and streams.
+//! * [`Failure`], [`client_code`], [`client_session`]: why work has failed, client errors, connections and streams.
 //! * [`subscription`]: a subscriber's position.
 //! * [`cache`], [`group`], `stream`: the state of caches, consumer groups, producers and commits.
 //! * `keep`: what a work queue keeps for its groups, and when its backlog is full.
@@ -41,6 +41,7 @@ pub mod convert;
 pub mod correlation;
 pub mod debt;
 pub mod digest;
+mod failure;
 pub mod forward;
 pub mod forward_order;
 pub mod group;
@@ -61,5 +62,6 @@ pub mod stream;
 pub mod subscription;
 pub mod window;
 
+pub use failure::Failure;
 pub use felix_uring_protocol::time::MonoTime;
 pub use prefetch::prefetch;

@@ -13,9 +13,10 @@ use super::compact::{Copy, LogUse};
 use super::key_map::UNDIVIDED_KEYS;
 use super::watch::{WatchFilter, WatchOpened, WatchStart};
 use super::{
-    Applied, CacheFailure, CacheIndex, CacheLog, CacheRequest, CounterIndex, Lookup, Operation,
-    RecordFault, StagedAdd, StagedWrite,
+    Applied, CacheIndex, CacheLog, CacheRequest, CounterIndex, Lookup, Operation, RecordFault,
+    StagedAdd, StagedWrite,
 };
+use crate::Failure;
 
 /// The in-memory index of one log: its keys, with their values or counter sums.
 #[derive(Debug)]
@@ -162,12 +163,12 @@ impl LogIndex {
         request: &CacheRequest,
         now_ms: u64,
         is_full: bool,
-    ) -> Result<Served, CacheFailure> {
+    ) -> Result<Served, Failure> {
         let key = &request.key;
         if let (Some(index), Some(condition)) = (self.values(), request.condition()) {
             let version = index.version(key, now_ms);
             match version.map_or(CacheCondition::Absent, CacheCondition::Version) {
-                _ if index.is_staged(key) => return Err(CacheFailure::NotReady),
+                _ if index.is_staged(key) => return Err(Failure::NotReady),
                 found if found != condition => return Ok(Served::Unmet(version)),
                 _ => {}
             }
@@ -183,7 +184,7 @@ impl LogIndex {
                             now_ms,
                             MAX_SNAPSHOT_KEYS,
                         );
-                        Some(held.ok_or(CacheFailure::SnapshotTooLarge)?.into())
+                        Some(held.ok_or(Failure::SnapshotTooLarge)?.into())
                     }
                 };
                 let end = index.next_offset();
@@ -199,7 +200,7 @@ impl LogIndex {
             (Self::Values(index), Operation::Put { .. } | Operation::PutIf { .. })
                 if is_full && !index.contains(key) =>
             {
-                Err(CacheFailure::IndexFull)
+                Err(Failure::IndexFull)
             }
             (
                 Self::Values(index),
@@ -211,14 +212,14 @@ impl LogIndex {
             (Self::Counters(index), Operation::CounterAdd { .. })
                 if is_full && index.get(key).is_none() =>
             {
-                Err(CacheFailure::IndexFull)
+                Err(Failure::IndexFull)
             }
             (Self::Counters(index), Operation::CounterAdd { delta }) => index
                 .stage_add(key, *delta)
                 .map(|add| Served::Write(Staged::Add(add)))
-                .map_err(|_| CacheFailure::Overflow),
+                .map_err(|_| Failure::Overflow),
             (Self::Values(_), Operation::CounterAdd { .. } | Operation::CounterGet)
-            | (Self::Counters(_), _) => Err(CacheFailure::NotReady),
+            | (Self::Counters(_), _) => Err(Failure::NotReady),
         }
     }
 

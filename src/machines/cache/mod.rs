@@ -21,7 +21,6 @@
 //! `key_map`). Values stay in memory up to a bound that the driver enforces; beyond it the oldest are read
 //! from the log.
 
-mod clock;
 mod compact;
 mod counters;
 mod cursors;
@@ -29,7 +28,6 @@ mod index;
 mod key_map;
 mod letters;
 pub mod record;
-mod refusal;
 mod scan;
 mod values;
 pub mod watch;
@@ -44,13 +42,11 @@ use felix_uring_protocol::wire::internal::{CacheOp, CacheOpKind};
 
 use super::forward::ForwardOp;
 
-pub use clock::OwnerClock;
 pub use compact::{Compaction, CompactionLimits, CompactionStep, Copy, LogUse};
 pub use counters::{CounterIndex, Overflow, StagedAdd};
 pub use index::{LogIndex, Served, Staged, Written};
 pub(crate) use key_map::KeyMap;
 pub use record::RecordFault;
-pub use refusal::CacheFailure;
 pub use scan::Prefixes;
 pub use values::{CacheIndex, NO_OP_KEY};
 pub use watch::{WatchOpened, WatchStart};
@@ -133,7 +129,7 @@ pub enum CacheReply {
 
 impl CacheRequest {
     /// Parses a request that a peer forwarded. Fails if the value of a counter add is not 8 bytes long.
-    pub fn of_forward(op: &CacheOp) -> Result<Self, CacheFailure> {
+    pub fn of_forward(op: &CacheOp) -> Result<Self, Failure> {
         let operation = match op.op {
             CacheOpKind::Put => Operation::Put {
                 value: op.value.clone(),
@@ -145,7 +141,7 @@ impl CacheRequest {
                 Ok(delta) => Operation::CounterAdd {
                     delta: i64::from_be_bytes(delta),
                 },
-                Err(_) => return Err(CacheFailure::BadDelta),
+                Err(_) => return Err(Failure::BadDelta),
             },
             CacheOpKind::CounterGet => Operation::CounterGet,
         };
@@ -159,7 +155,7 @@ impl CacheRequest {
     pub fn of_conditional(
         op: &CacheOp,
         condition: Option<CacheCondition>,
-    ) -> Result<Self, CacheFailure> {
+    ) -> Result<Self, Failure> {
         let Self { key, operation } = Self::of_forward(op)?;
         let operation = match (operation, condition) {
             (Operation::Get, None) => Operation::GetVersioned,
@@ -172,7 +168,7 @@ impl CacheRequest {
                 Operation::DeleteIf { version }
             }
             (operation, None) => operation,
-            (_, Some(_)) => return Err(CacheFailure::BadCondition),
+            (_, Some(_)) => return Err(Failure::BadCondition),
         };
         Ok(Self { key, operation })
     }

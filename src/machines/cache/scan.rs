@@ -11,14 +11,14 @@ use std::sync::Arc;
 
 use felix_uring_protocol::limits::MAX_SNAPSHOT_KEYS;
 
-use super::CacheFailure;
 use super::watch::{Held, WatchOpened};
+use crate::Failure;
 
 /// The most entries that one call of `Scan::sort` puts in order.
 const SORTED_PER_STEP: usize = 512;
 
 /// A prefix, with the snapshot and starting offset for its watches.
-pub(crate) type Scanned = (Arc<str>, Result<WatchOpened, CacheFailure>);
+pub(crate) type Scanned = (Arc<str>, Result<WatchOpened, Failure>);
 
 #[derive(Debug)]
 struct Prefix {
@@ -110,7 +110,7 @@ impl Scan {
             end: self.end,
             snapshot: Some(sorted.into()),
         });
-        Some((text, opened.ok_or(CacheFailure::SnapshotTooLarge)))
+        Some((text, opened.ok_or(Failure::SnapshotTooLarge)))
     }
 
     pub(super) fn is_over(&self) -> bool {

@@ -6,8 +6,8 @@ use super::machine::{DeliveryState, Group};
 use super::notices::Notice;
 use super::settle::EntryWrite;
 use super::{GroupInfo, GroupRefusal, GroupReply, SeekTo};
+use crate::Failure;
 use crate::MonoTime;
-use crate::cache::CacheFailure;
 
 /// The most dead-letter deletes in flight while a group is being deleted.
 const DELETE_QUANTUM: usize = 64;
@@ -38,7 +38,7 @@ impl AfterWrite {
 pub(super) struct Deleting {
     pub ticket: u64,
     existed: bool,
-    failure: Option<CacheFailure>,
+    failure: Option<Failure>,
     /// All of the group's dead-letter entries are deleted, and its position is being deleted.
     pub is_last: bool,
 }
@@ -64,7 +64,6 @@ impl Group {
     }
 
     /// Finishes any one record without delivering it, and answers once that is durable.
-    #[doc(hidden)]
     pub fn on_skip(&mut self, now: MonoTime, ticket: u64, offset: u64) {
         self.last_asked = now;
         self.lapse(now);
@@ -246,7 +245,7 @@ impl Group {
         }
     }
 
-    pub(super) fn on_deleted_entry(&mut self, offset: u64, result: Result<(), CacheFailure>) {
+    pub(super) fn on_deleted_entry(&mut self, offset: u64, result: Result<(), Failure>) {
         if result.is_ok() {
             self.dead.remove(&offset);
             self.drop_delivery(offset);
@@ -257,7 +256,7 @@ impl Group {
         if let Err(failure) = result {
             deleting.failure = Some(failure);
         }
-        match (deleting.failure, deleting.ticket) {
+        match (deleting.failure.clone(), deleting.ticket) {
             (None, _) => self.delete_entries(),
             // The deletion failed: the group keeps its position and its remaining entries.
             (Some(failure), ticket) if self.entry_writes.is_empty() => {
@@ -271,7 +270,7 @@ impl Group {
 
     /// Ends a group deletion. If deleting the position failed, the group keeps its position, but its dead letters are
     /// already gone.
-    pub(super) fn on_deleted_cursor(&mut self, result: Result<(), CacheFailure>) {
+    pub(super) fn on_deleted_cursor(&mut self, result: Result<(), Failure>) {
         self.deleting = None;
         self.ahead = Offsets::default();
         self.has_members = false;

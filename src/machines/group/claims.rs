@@ -143,7 +143,6 @@ impl Member {
 impl Group {
     /// [`Self::save`], with the claims and delays. Later writes have them too, until the next poll shows that this broker
     /// goes on serving. `wall_ms` is the time in milliseconds since 1970.
-    #[doc(hidden)]
     pub fn save_claims(&mut self, now: MonoTime, wall_ms: u64) {
         let may_differ =
             std::mem::take(&mut self.cursor.has_new_claims) || self.leaving_since.is_none();
@@ -157,15 +156,13 @@ impl Group {
     }
 
     /// Fails all polls with `why`, also the one whose records are being read, so that no claim is added.
-    #[doc(hidden)]
     pub fn refuse_polls(&mut self, why: GroupRefusal) {
         for ticket in self.abandon_polls() {
-            self.answer(ticket, Err(why));
+            self.answer(ticket, Err(why.clone()));
         }
     }
 
     /// Whether a write of the position has to follow the one in flight.
-    #[doc(hidden)]
     pub fn has_queued_write(&self) -> bool {
         self.cursor.writing.is_some() && self.cursor.is_dirty
     }
@@ -223,7 +220,6 @@ impl Group {
     }
 
     /// Restores the claims and delays in `value`, the stored position from which the group was just made.
-    #[doc(hidden)]
     pub fn restore_claims(&mut self, now: MonoTime, wall_ms: u64, value: &[u8], ends: &KnownEnds) {
         let Some(cursor) = Cursor::decode(value) else {
             return;

@@ -13,7 +13,6 @@ use super::members::{Burial, Holder, Pollers};
 use super::notices::Notices;
 use super::polls::{ActivePoll, WaitingPoll};
 use super::progress::{Failures, Progress};
-use super::queue::QueueGroup;
 use super::ready::ReadyQueue;
 use super::replay::Replay;
 use super::settle::{CursorWriter, EntryWrite};
@@ -116,7 +115,7 @@ pub struct Group {
     pub(super) replay: Option<Replay>,
     pub(super) actions: VecDeque<GroupAction>,
     pub(super) notices: Notices,
-    /// See [`QueueGroup::set_crowded`].
+    /// See [`Self::set_crowded`].
     pub(super) is_crowded: bool,
     /// A member has polled the group since the group was restored. Deleting the group clears this.
     pub(super) has_members: bool,
@@ -125,7 +124,7 @@ pub struct Group {
     pub(super) defers_acks: bool,
     /// Set while this broker is about to stop serving the group; see [`Self::save_claims`].
     pub(super) leaving_since: Option<Moment>,
-    /// The stream's settings; see [`QueueGroup::configure`].
+    /// The stream's settings; see [`Self::configure`].
     pub(super) is_ordered: bool,
     pub(super) retry_delays: Vec<Duration>,
     /// How many records were deleted before the group had finished them, since it was created.
@@ -270,7 +269,6 @@ impl Group {
     }
 
     /// Ends a claim whose member has not worked on the record. The delivery does not count towards a dead letter.
-    #[doc(hidden)]
     pub fn on_release(&mut self, now: MonoTime, ticket: u64, offset: u64, attempts: u32) {
         self.last_asked = now;
         if self.deleting.is_some() {
@@ -326,7 +324,6 @@ impl Group {
     }
 
     /// The time of the last request, if the group can make room for another: it has no claims, delays or pending work.
-    #[doc(hidden)]
     pub fn unused_since(&self) -> Option<MonoTime> {
         let is_stored = !self.cursor.has_progress && !self.cursor.is_dirty;
         (self.is_still() && is_stored && self.due.is_empty()).then_some(self.last_asked)
@@ -383,7 +380,7 @@ impl Group {
         let deleting = self.deleting.take().filter(|deleting| !deleting.is_last);
         tickets.extend(deleting.map(|deleting| deleting.ticket));
         for ticket in tickets {
-            self.answer(ticket, Err(why));
+            self.answer(ticket, Err(why.clone()));
         }
     }
 

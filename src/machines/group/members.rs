@@ -120,32 +120,17 @@ impl Pollers {
     }
 }
 
-/// The methods of [`Group`] that serve its operator. They are internal, as those of `QueueGroup` are.
-pub trait WatchedGroup {
+impl Group {
     /// Names the client whose poll, probe or wait has just arrived. Call it before the next `poll_action`.
-    fn note_poller(&mut self, now: MonoTime, ticket: u64, caller: Arc<Caller>);
-
-    /// Names the client that extends a claim, if an earlier leader has granted that claim.
-    fn note_extender(&mut self, offset: u64, attempts: u32, caller: Arc<Caller>);
-
-    /// Visits the claims, but not the delays.
-    fn activity(&self) -> Activity;
-
-    fn awaits_retry(&self, offset: u64) -> bool;
-
-    /// The history of a record whose dead-letter entry is being written.
-    fn burial(&self, offset: u64) -> Option<&Burial>;
-}
-
-impl WatchedGroup for Group {
-    fn note_poller(&mut self, now: MonoTime, ticket: u64, caller: Arc<Caller>) {
+    pub fn note_poller(&mut self, now: MonoTime, ticket: u64, caller: Arc<Caller>) {
         self.pollers.note(now, &caller);
         if let Some(poll) = self.newest_poll(ticket) {
             poll.holder.caller = Some(caller);
         }
     }
 
-    fn note_extender(&mut self, offset: u64, attempts: u32, caller: Arc<Caller>) {
+    /// Names the client that extends a claim, if an earlier leader has granted that claim.
+    pub fn note_extender(&mut self, offset: u64, attempts: u32, caller: Arc<Caller>) {
         let delivery = self.delivery_mut(offset);
         if let Some(delivery) = delivery.filter(|delivery| delivery.attempts == attempts.max(1))
             && let DeliveryState::Claimed { holder, .. } = &mut delivery.state
@@ -154,11 +139,12 @@ impl WatchedGroup for Group {
         }
     }
 
-    fn awaits_retry(&self, offset: u64) -> bool {
+    pub fn awaits_retry(&self, offset: u64) -> bool {
         self.is_delayed(offset)
     }
 
-    fn activity(&self) -> Activity {
+    /// Visits the claims, but not the delays.
+    pub fn activity(&self) -> Activity {
         let claims = self.due.claims.iter().filter_map(|&(_, offset)| {
             let delivery = self.delivery(offset)?;
             let DeliveryState::Claimed { since, holder, .. } = &delivery.state else {
@@ -184,12 +170,11 @@ impl WatchedGroup for Group {
         }
     }
 
-    fn burial(&self, offset: u64) -> Option<&Burial> {
+    /// The history of a record whose dead-letter entry is being written.
+    pub fn burial(&self, offset: u64) -> Option<&Burial> {
         self.burials.get(&offset)
     }
-}
 
-impl Group {
     /// Remembers why a record is to become a dead letter. A burial that had to be put off keeps its first cause.
     pub(super) fn note_burial(&mut self, offset: u64, cause: Cause) {
         let Some(delivery) = self.delivery(offset) else {

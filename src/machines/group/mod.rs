@@ -61,7 +61,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use felix_uring_catalog::queue::QueueSettings;
 
-use crate::cache::CacheFailure;
+use crate::Failure;
 
 pub use entry::{DeadEntry, EntryFault};
 pub use machine::Group;
@@ -160,7 +160,6 @@ pub struct Poll {
 
 /// Which record a *probe* may claim. A probe is a poll for one record, which does not wait. With it, a member whose jobs
 /// fail finds out whether the records are at fault, and uses up as few of their attempts as it can.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Probe {
     /// One that has never failed, and that a failure would not make a dead letter.
@@ -253,7 +252,7 @@ pub enum GroupReply {
 }
 
 /// Why a request was refused. Nothing was written, except that a [`GroupRefusal::Log`] may have an unknown outcome.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GroupRefusal {
     #[error("no such record yet")]
     PastTail,
@@ -285,7 +284,7 @@ pub enum GroupRefusal {
     #[error("the log cannot be read")]
     ReadFailed,
     #[error("the group's own logs: {0:?}")]
-    Log(CacheFailure),
+    Log(Failure),
 }
 
 /// What the driver must do.

@@ -10,8 +10,8 @@ use super::members::{Cause, Holder};
 use super::notices::Notice;
 use super::ready::Candidate;
 use super::{Delivered, GroupAction, GroupOp, GroupRefusal, GroupReply, Member, Poll, Probe};
+use crate::Failure;
 use crate::MonoTime;
-use crate::cache::CacheFailure;
 use crate::stream::Label;
 
 /// The size limit of each log read that a poll makes. See also [`Group::records_wanted`].
@@ -55,9 +55,9 @@ pub(super) struct ActivePoll {
 
 impl Group {
     /// [`Self::on_request`] with the answer limited to `room` bytes. A request whose answer needs more is refused with
-    /// [`CacheFailure::NeedsRoom`], and claims no records.
+    /// [`Failure::NeedsRoom`], and claims no records.
     pub fn on_request_within(&mut self, now: MonoTime, ticket: u64, op: GroupOp, room: usize) {
-        let list = CacheFailure::check_room(self.dead.len() * OFFSET_ROOM_BYTES, room);
+        let list = Failure::check_room(self.dead.len() * OFFSET_ROOM_BYTES, room);
         if let (GroupOp::ListDead, Err(failure)) = (&op, list) {
             return self.answer(ticket, Err(GroupRefusal::Log(failure)));
         }
@@ -66,7 +66,6 @@ impl Group {
     }
 
     /// Handles a probe, whose claim lasts for `visibility` and whose answer is limited to `room` bytes.
-    #[doc(hidden)]
     pub fn on_probe(
         &mut self,
         now: MonoTime,
@@ -107,7 +106,7 @@ impl Group {
     /// Returns `NeedsRoom`, with an estimate of the full answer's size, if the poll's first read exceeds its `room`. A
     /// poll that is retried with more than the default room (`USUAL_ANSWER_BYTES`) is refused only if its first record
     /// does not fit.
-    fn room_needed(&self, active: &ActivePoll, records: &[Bytes]) -> Option<CacheFailure> {
+    fn room_needed(&self, active: &ActivePoll, records: &[Bytes]) -> Option<Failure> {
         let (most, room) = (active.poll.max_records, active.poll.room);
         let bytes = |it: &Bytes| it.len() + RECORD_ROOM_BYTES;
         let (first, read) = (bytes(records.first()?), &records[..records.len().min(most)]);
@@ -118,7 +117,7 @@ impl Group {
         }
         let all = read_bytes.div_ceil(read.len()) * most;
         let all = all.min(self.limits.poll_bytes + most * RECORD_ROOM_BYTES);
-        CacheFailure::check_room(all.max(first), room).err()
+        Failure::check_room(all.max(first), room).err()
     }
 
     pub(super) fn on_poll(&mut self, now: MonoTime, ticket: u64, poll: Poll, probe: Option<Probe>) {
@@ -388,7 +387,6 @@ impl Group {
     }
 
     /// Whether the record at `offset` has never been handed out, so that those after it will be wanted next.
-    #[doc(hidden)]
     pub fn is_undelivered(&self, offset: u64) -> bool {
         offset >= self.next
     }

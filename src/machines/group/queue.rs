@@ -11,49 +11,10 @@ use super::machine::{Delivery, DeliveryState, Group};
 use super::notices::Notice;
 use crate::MonoTime;
 
-/// The methods of [`Group`] that are internal. A released type promises its own methods to users, but not those of a
-/// trait that they cannot name.
-pub trait QueueGroup {
+impl Group {
     /// Applies a stream's settings over the broker's `limits`. Claims that have begun keep their ends. A record that waits
     /// for one of the stream's retry delays waits no longer than the new delay from `now` on.
-    fn configure(&mut self, now: MonoTime, limits: GroupLimits, settings: &QueueSettings);
-
-    /// Whether a member has polled the group, or it has a stored position. Any request loads a machine, also for a name
-    /// that is no group.
-    fn exists(&self) -> bool;
-
-    /// Stores the position of a group that has members and has stored none, so that it outlasts a restart. No request
-    /// waits for the write. If it fails, the group is as before, and only another call repeats it.
-    fn store_first_position(&mut self);
-
-    /// Whether [`Self::store_first_position`] has something to do.
-    fn lacks_stored_position(&self) -> bool;
-
-    /// The lowest position that the group has, or that its cursor log may come to have.
-    fn lowest_position(&self) -> u64;
-
-    /// Adds the count of lost records in `value`, the stored position from which the group was just made.
-    fn restore_lost(&mut self, value: &[u8]);
-
-    /// Adds records that the group has lost before its first poll.
-    fn add_lost(&mut self, records: u64);
-
-    /// How many records were deleted before the group had finished them, if the log starts at `base`.
-    fn lost_below(&self, base: u64) -> u64;
-
-    /// Says whether the core's groups are near their common limit. A group with many unsettled records then gets no new
-    /// ones, so that the limit, which refuses all polls, stops neither its retries nor the other groups.
-    fn set_crowded(&mut self, is_crowded: bool);
-
-    /// Says that the common limit has refused a poll of this group.
-    fn on_poll_refused(&mut self, now: MonoTime);
-
-    /// Call it until `None` after every input.
-    fn poll_notice(&mut self) -> Option<Notice>;
-}
-
-impl QueueGroup for Group {
-    fn configure(&mut self, now: MonoTime, limits: GroupLimits, settings: &QueueSettings) {
+    pub fn configure(&mut self, now: MonoTime, limits: GroupLimits, settings: &QueueSettings) {
         self.limits = GroupLimits {
             attempts: settings.max_attempts.unwrap_or(limits.attempts),
             claim: settings.visibility_timeout.unwrap_or(limits.claim),
@@ -67,11 +28,15 @@ impl QueueGroup for Group {
         }
     }
 
-    fn exists(&self) -> bool {
+    /// Whether a member has polled the group, or it has a stored position. Any request loads a machine, also for a name
+    /// that is no group.
+    pub fn exists(&self) -> bool {
         self.has_members || self.cursor.committed.is_some()
     }
 
-    fn store_first_position(&mut self) {
+    /// Stores the position of a group that has members and has stored none, so that it outlasts a restart. No request
+    /// waits for the write. If it fails, the group is as before, and only another call repeats it.
+    pub fn store_first_position(&mut self) {
         if !self.lacks_stored_position() {
             return;
         }
@@ -83,13 +48,15 @@ impl QueueGroup for Group {
         }
     }
 
-    fn lacks_stored_position(&self) -> bool {
+    /// Whether [`Self::store_first_position`] has something to do.
+    pub fn lacks_stored_position(&self) -> bool {
         let cursor = &self.cursor;
         let is_pending = cursor.writing.is_some() || cursor.is_dirty || cursor.has_progress;
         self.has_members && cursor.committed.is_none() && !is_pending && self.deleting.is_none()
     }
 
-    fn lowest_position(&self) -> u64 {
+    /// The lowest position that the group has, or that its cursor log may come to have.
+    pub fn lowest_position(&self) -> u64 {
         if self.deleting.is_some() {
             return 0;
         }
@@ -98,7 +65,8 @@ impl QueueGroup for Group {
         self.position.min(written)
     }
 
-    fn restore_lost(&mut self, value: &[u8]) {
+    /// Adds the count of lost records in `value`, the stored position from which the group was just made.
+    pub fn restore_lost(&mut self, value: &[u8]) {
         let stored = stored_lost(value);
         self.lost += stored;
         self.cursor.committed_lost = stored;
@@ -108,11 +76,13 @@ impl QueueGroup for Group {
         }
     }
 
-    fn add_lost(&mut self, records: u64) {
+    /// Adds records that the group has lost before its first poll.
+    pub fn add_lost(&mut self, records: u64) {
         self.lost += records;
     }
 
-    fn lost_below(&self, base: u64) -> u64 {
+    /// How many records were deleted before the group had finished them, if the log starts at `base`.
+    pub fn lost_below(&self, base: u64) -> u64 {
         if base <= self.base || !self.exists() || self.deleting.is_some() {
             return self.lost;
         }
@@ -130,20 +100,22 @@ impl QueueGroup for Group {
         self.lost + unsettled.count() as u64 + new
     }
 
-    fn set_crowded(&mut self, is_crowded: bool) {
+    /// Says whether the core's groups are near their common limit. A group with many unsettled records then gets no new
+    /// ones, so that the limit, which refuses all polls, stops neither its retries nor the other groups.
+    pub fn set_crowded(&mut self, is_crowded: bool) {
         self.is_crowded = is_crowded;
     }
 
-    fn on_poll_refused(&mut self, now: MonoTime) {
+    /// Says that the common limit has refused a poll of this group.
+    pub fn on_poll_refused(&mut self, now: MonoTime) {
         self.notify(now, Notice::CoreFull);
     }
 
-    fn poll_notice(&mut self) -> Option<Notice> {
+    /// Call it until `None` after every input.
+    pub fn poll_notice(&mut self) -> Option<Notice> {
         self.notices.pending.pop()
     }
-}
 
-impl Group {
     /// The delay after a nack of this record that names none.
     pub(super) fn retry_delay(&self, offset: u64) -> Duration {
         let delivery = self.delivery(offset);

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use felix_uring_catalog::queue::{GroupOrder, QueueSettings};
 
-use super::queue::QueueGroup;
 use super::tests::Rig;
 use super::*;
 
@@ -255,8 +254,7 @@ fn a_failed_first_write_leaves_the_group_free_to_be_evicted() {
         rig.group.poll_action(),
         Some(GroupAction::WriteCursor { position: Some(0) })
     );
-    rig.group
-        .on_cursor_written(rig.now, Err(CacheFailure::DiskFull));
+    rig.group.on_cursor_written(rig.now, Err(Failure::DiskFull));
     assert!(rig.group.unused_since().is_some());
     assert_eq!(rig.group.next_deadline(), None);
 

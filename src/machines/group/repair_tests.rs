@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use felix_uring_catalog::queue::GroupOrder;
 
-use super::queue::QueueGroup;
 use super::tests::{Rig, limits_without_delays};
 use super::*;
 
@@ -193,7 +192,7 @@ fn an_obsolete_entry_is_deleted_although_the_first_attempt_fails() {
         rig.group.on_bounds(rig.now, rig.base, rig.tail);
         while rig.group.poll_action().is_some() {}
         rig.group
-            .on_entry_written(rig.now, 0, Err(CacheFailure::DiskFull));
+            .on_entry_written(rig.now, 0, Err(Failure::DiskFull));
         rig.ask(op);
         assert!(rig.letters.is_empty());
     }

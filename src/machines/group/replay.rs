@@ -14,8 +14,8 @@ use super::admin::AfterWrite;
 use super::machine::Group;
 use super::notices::Notice;
 use super::settle::EntryWrite;
+use crate::Failure;
 use crate::MonoTime;
-use crate::cache::CacheFailure;
 
 /// How many dead letters are redriven at once.
 const REDRIVE_QUANTUM: usize = 256;
@@ -75,7 +75,7 @@ impl Group {
     }
 
     /// Call it when any write has failed. The seek goes on later, but its client need not wait for that.
-    pub(super) fn pause_replay(&mut self, now: MonoTime, failure: CacheFailure) {
+    pub(super) fn pause_replay(&mut self, now: MonoTime, failure: Failure) {
         let Some(replay) = &mut self.replay else {
             return;
         };

@@ -3,7 +3,6 @@
 use felix_uring_catalog::queue::GroupOrder;
 
 use super::notices::Notice;
-use super::queue::QueueGroup;
 use super::tests::Rig;
 use super::*;
 
@@ -130,8 +129,8 @@ fn a_seek_back_goes_on_after_a_failed_write() {
     actions(&mut rig);
     rig.group.on_cursor_written(rig.now, Ok(()));
     actions(&mut rig);
-    let failure = CacheFailure::DiskFull;
-    rig.group.on_entry_written(rig.now, 8, Err(failure));
+    let failure = Failure::DiskFull;
+    rig.group.on_entry_written(rig.now, 8, Err(failure.clone()));
     let result = Err(GroupRefusal::Log(failure));
     assert_eq!(
         actions(&mut rig),

@@ -9,7 +9,6 @@ use storage_uring::sim::Rng;
 use super::cursor::Cursor;
 use super::entry::{KnownEnds, of_position_value};
 use super::notices::Notice;
-use super::queue::QueueGroup;
 use super::stored::GroupLogs;
 use super::tests::{CursorLog, Rig};
 use super::*;

@@ -8,8 +8,8 @@ use super::machine::{DeliveryState, Group};
 use super::members::Cause;
 use super::progress::{Changes, Progress};
 use super::{DeadEntry, GroupAction, GroupRefusal, GroupReply};
+use crate::Failure;
 use crate::MonoTime;
-use crate::cache::CacheFailure;
 
 /// A write to the dead-letter log that is in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -353,20 +353,15 @@ impl Group {
     }
 
     /// Completes a [`GroupAction::WriteEntry`].
-    pub fn on_entry_written(
-        &mut self,
-        now: MonoTime,
-        offset: u64,
-        result: Result<(), CacheFailure>,
-    ) {
+    pub fn on_entry_written(&mut self, now: MonoTime, offset: u64, result: Result<(), Failure>) {
         let Some(write) = self.entry_writes.remove(&offset) else {
             return;
         };
         if result.is_ok() {
             self.untidy.remove(&offset);
         }
-        let mut outcome = result.map_err(GroupRefusal::Log);
-        match (write, result) {
+        let mut outcome = result.clone().map_err(GroupRefusal::Log);
+        match (write, &result) {
             (EntryWrite::Bury { .. }, Ok(())) => {
                 self.drop_delivery(offset);
                 self.dead.insert(offset);
@@ -403,7 +398,7 @@ impl Group {
             (EntryWrite::Redrive { .. } | EntryWrite::Discard { .. }, Err(_)) => {}
             (EntryWrite::Tidy, Ok(())) => {}
             (EntryWrite::Tidy, Err(_)) => _ = self.untidy.insert(offset),
-            (EntryWrite::Delete, result) => self.on_deleted_entry(offset, result),
+            (EntryWrite::Delete, result) => self.on_deleted_entry(offset, result.clone()),
         }
         if let Err(failure) = result {
             self.pause_replay(now, failure);
@@ -486,7 +481,7 @@ impl Group {
     }
 
     /// Completes a [`GroupAction::WriteCursor`].
-    pub fn on_cursor_written(&mut self, now: MonoTime, result: Result<(), CacheFailure>) {
+    pub fn on_cursor_written(&mut self, now: MonoTime, result: Result<(), Failure>) {
         let Some(CursorWrite {
             position,
             progress,
@@ -511,10 +506,8 @@ impl Group {
             }
             Err(_) if is_optional && !self.cursor.is_dirty => self.cursor.has_failed = false,
             Err(failure) => {
-                self.cursor.is_in_doubt |= matches!(
-                    failure,
-                    CacheFailure::QuorumTimeout | CacheFailure::LeadershipLost
-                );
+                self.cursor.is_in_doubt |=
+                    matches!(failure, Failure::QuorumTimeout | Failure::LeadershipLost);
                 // The log may or may not have this write, so no update can follow it.
                 self.cursor.changes = None;
                 self.pause_replay(now, failure);
@@ -528,11 +521,11 @@ impl Group {
             }
         }
         for (ticket, after) in waiters {
-            let result = result.map(|()| after.reply()).map_err(GroupRefusal::Log);
-            self.answer(ticket, result);
+            let reply = result.clone().map(|()| after.reply());
+            self.answer(ticket, reply.map_err(GroupRefusal::Log));
         }
         if self.deleting.is_some() && position.is_none() {
-            self.on_deleted_cursor(result);
+            self.on_deleted_cursor(result.clone());
         }
         // After a failure the next write waits for the retry delay, unless requests are waiting for
         // it.
@@ -572,7 +565,7 @@ mod tests {
         };
         let mut group = Group::new(GroupLimits::default(), MonoTime::ZERO, restored, 0, 100);
         group.on_seek(MonoTime::ZERO, 1, SeekTo::Latest, false);
-        group.on_cursor_written(MonoTime::ZERO, Err(CacheFailure::QuorumTimeout));
+        group.on_cursor_written(MonoTime::ZERO, Err(Failure::QuorumTimeout));
         while group.poll_action().is_some() {}
         group.on_seek(MonoTime::ZERO, 2, SeekTo::Offset(5), false);
         assert!(matches!(

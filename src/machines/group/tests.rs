@@ -8,7 +8,6 @@ use felix_uring_protocol::ids::Generation;
 
 use super::entry::{KnownEnds, dead_key, restore};
 use super::progress::Progress;
-use super::queue::QueueGroup;
 use super::*;
 use crate::MonoTime;
 use crate::cache::{CacheIndex, CacheLog, Copy, LogIndex, StagedWrite};

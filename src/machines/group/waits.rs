@@ -16,7 +16,6 @@ pub(super) struct Wait {
 
 impl Group {
     /// Answers with no records as soon as a poll might get a record, or after `wait`.
-    #[doc(hidden)]
     pub fn on_wait(&mut self, now: MonoTime, ticket: u64, wait: Duration) {
         self.last_asked = now;
         self.has_members = true;

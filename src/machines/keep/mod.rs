@@ -12,6 +12,7 @@
 //! * KEEP-3: a publish is refused only for bytes that have been measured, and only for a group that the catalog names.
 //!   A removed group holds records for its grace period, but is no part of the backlog.
 
+mod full;
 mod meter;
 mod rewind;
 #[cfg(test)]
@@ -20,6 +21,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+pub use full::FullBacklog;
 use meter::BacklogMeter;
 pub use meter::RECORD_OVERHEAD_BYTES;
 pub use rewind::Rewind;

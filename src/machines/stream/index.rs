@@ -24,7 +24,7 @@ use super::limits::IndexLimits;
 use super::plan::{Plan, Sequenced};
 use super::producers::{Producers, Unread, Verdict};
 use super::scan::{Found, Scan};
-use crate::cache::CacheFailure;
+use crate::Failure;
 
 /// The most producers in one copy record, which keeps it below 700 KiB.
 const PRODUCERS_PER_COPY: usize = 512;
@@ -214,7 +214,7 @@ impl StreamIndex {
 
     /// Looks up `key`; `Ok(None)` until more of the log has been read. Fails if the key may have been left
     /// out for lack of memory.
-    pub fn state(&self, key: &str, base: u64) -> Result<Option<StateAt>, CacheFailure> {
+    pub fn state(&self, key: &str, base: u64) -> Result<Option<StateAt>, Failure> {
         // During a replay, trust only values appended after its start: a record not yet replayed may overwrite an older
         // value.
         let unsure = self.replay.as_ref().filter(|it| !it.is_empty());
@@ -222,7 +222,7 @@ impl StreamIndex {
             |it: &Option<Place>| it.zip(unsure).is_none_or(|(it, left)| it.at >= left.end);
         let place = match self.keys.get(key).filter(is_sure) {
             Some(place) => place.filter(|it| it.at >= base),
-            None if self.lacks_keys => return Err(CacheFailure::IndexFull),
+            None if self.lacks_keys => return Err(Failure::IndexFull),
             None if !self.knows_all(base) || unsure.is_some() => return Ok(None),
             None => None,
         };

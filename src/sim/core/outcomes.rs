@@ -1,6 +1,7 @@
 //! Converts the answers that clients get into the outcomes that the checkers know.
 
-use felix_uring_machines::cache::{CacheFailure, CacheReply};
+use felix_uring_machines::Failure;
+use felix_uring_machines::cache::CacheReply;
 use felix_uring_machines::group::{Delivered, GroupInfo, GroupRefusal, GroupReply};
 use felix_uring_protocol::wire::client::{Answer, ErrorCode, Refusal, RetryClass};
 
@@ -55,7 +56,7 @@ pub(super) fn group_outcome(answer: Answer) -> Result<GroupReply, GroupRefusal> 
             moved: position.moved,
         },
         Answer::ErrorAnswer(_) => return Err(GroupRefusal::Busy),
-        Answer::NotLeader(_) => return Err(GroupRefusal::Log(CacheFailure::Moved)),
+        Answer::NotLeader(_) => return Err(GroupRefusal::Log(Failure::Moved)),
         _ => GroupReply::Settled,
     })
 }

@@ -12,9 +12,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_uring_machines::Failure;
 use felix_uring_machines::MonoTime;
-use felix_uring_machines::cache::CacheFailure;
-use felix_uring_machines::group::queue::QueueGroup;
 use felix_uring_machines::group::{
     DeadEntry, Delivered, Group, GroupAction, GroupLimits, GroupOp, GroupRefusal, GroupReply, Poll,
     Restored, SeekTo,

@@ -13,12 +13,12 @@ impl World {
             self.report(write, Ok(()));
         } else {
             for write in std::mem::take(&mut self.writes) {
-                self.report(write, Err(CacheFailure::DiskFull));
+                self.report(write, Err(Failure::DiskFull));
             }
         }
     }
 
-    pub fn report(&mut self, write: Write, result: Result<(), CacheFailure>) {
+    pub fn report(&mut self, write: Write, result: Result<(), Failure>) {
         match write {
             Write::Cursor(_) => self.group.on_cursor_written(self.now, result),
             Write::Entry(offset, entry) => {

@@ -9,7 +9,6 @@ use std::time::Duration;
 use felix_uring_catalog::RouteTable;
 use felix_uring_catalog::auth::{Action, Resource};
 use felix_uring_catalog::queue::{GroupOrder, queue_of};
-use felix_uring_machines::cache::CacheFailure;
 use felix_uring_machines::client_code::invalid;
 use felix_uring_machines::client_session::Requested;
 use felix_uring_machines::group::{
@@ -372,7 +371,7 @@ impl Clients {
             state.poll.take_if(|poll| *poll == id);
         }
         match result {
-            Err(GroupRefusal::Log(CacheFailure::NeedsRoom(bytes))) => {
+            Err(GroupRefusal::Log(Failure::NeedsRoom(bytes))) => {
                 self.park(cx, Parked::Group(request), bytes as usize)
             }
             // Another member took the records that this one had made room for.

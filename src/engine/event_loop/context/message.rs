@@ -8,7 +8,7 @@ use felix_uring_catalog::auth::Grant;
 use felix_uring_catalog::etcd::notice::ProposalId;
 use felix_uring_machines::MonoTime;
 use felix_uring_machines::cache::watch::{Held, WatchFilter};
-use felix_uring_machines::cache::{CacheFailure, CacheLog, CacheReply, CacheRequest};
+use felix_uring_machines::cache::{CacheLog, CacheReply, CacheRequest};
 use felix_uring_machines::group::members::Caller;
 use felix_uring_machines::group::{GroupOp, GroupRefusal, GroupReply, Probe};
 use felix_uring_machines::outcome::Appended;
@@ -26,8 +26,8 @@ use felix_uring_protocol::wire::internal::{
 };
 use storage_uring::ReadBatch;
 
+use super::Failure;
 use super::event_chunk::EventChunk;
-use super::failure::Failure;
 use super::publishers::Publishers;
 use super::runs::{Run, RunReply};
 use crate::transport::{EndpointId, StrayDatagram};

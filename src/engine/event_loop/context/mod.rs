@@ -8,7 +8,6 @@ mod answers;
 mod disk_reads;
 mod event_chunk;
 mod exchange;
-mod failure;
 mod floors;
 mod gather;
 mod held;
@@ -46,7 +45,8 @@ use crate::transport::{ConnId, StreamId};
 pub(super) use answers::Room;
 pub(super) use event_chunk::{EventChunk, EventChunks, EventFields};
 pub(super) use exchange::Ticket;
-pub(super) use failure::{Failure, FullBacklog};
+pub(super) use felix_uring_machines::Failure;
+pub(super) use felix_uring_machines::keep::FullBacklog;
 pub(super) use gather::BatchWaiter;
 pub use message::{Control, CoreMessage};
 pub(super) use message::{

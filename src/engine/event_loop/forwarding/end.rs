@@ -1,6 +1,5 @@
 //! How a forward ends, and what its client is told of a failure.
 
-use felix_uring_machines::cache::CacheFailure;
 use felix_uring_machines::client_code::{draining, of_indeterminate, of_refused};
 use felix_uring_machines::convert::PeerReply;
 use felix_uring_machines::forward::ForwardOp;
@@ -75,9 +74,9 @@ pub(super) fn of_outcome(outcome: Outcome<PeerReply>) -> ForwardEnd {
 /// The failure behind a peer's error, for the two that the protocol has no code for.
 pub(super) fn declined_by(op: ForwardOp, error: &PeerError) -> Option<Failure> {
     match (error.code, op) {
-        (PeerCode::Overload, _) => CacheFailure::of_room_detail(&error.detail).map(Failure::from),
+        (PeerCode::Overload, _) => Failure::of_room_detail(&error.detail),
         // The delta was well formed, so only its sum can be wrong.
-        (PeerCode::Malformed, ForwardOp::CounterAdd) => Some(Failure::OVERFLOW),
+        (PeerCode::Malformed, ForwardOp::CounterAdd) => Some(Failure::Overflow),
         _ => None,
     }
 }

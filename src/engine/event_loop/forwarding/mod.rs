@@ -324,7 +324,7 @@ impl Forwards {
             Err(Failure::LeadershipLost) => SendResult::Unknown(UnknownCause::Disconnect),
             // The route is looked up again.
             Err(Failure::Moved) => SendResult::Error(PeerError::bare(PeerCode::StaleRoute)),
-            Err(failure @ (Failure::NeedsRoom(_) | Failure::Backlog(_) | Failure::OVERFLOW)) => {
+            Err(failure @ (Failure::NeedsRoom(_) | Failure::Backlog(_) | Failure::Overflow)) => {
                 return self.finish(cx, id, Err(ForwardFailure::Declined(failure)));
             }
             Err(failure) => {

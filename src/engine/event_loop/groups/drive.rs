@@ -8,8 +8,6 @@ use bytes::Bytes;
 use felix_uring_machines::MonoTime;
 use felix_uring_machines::cache::{CacheLog, CacheRequest, Operation};
 use felix_uring_machines::group::entry::{DeadEntry, dead_key};
-use felix_uring_machines::group::members::WatchedGroup;
-use felix_uring_machines::group::queue::QueueGroup;
 use felix_uring_machines::group::{Group, GroupAction, GroupRefusal, GroupReply};
 use felix_uring_machines::stream::{Label, into_events};
 use storage_uring::{LogRef, ReadBatch};

@@ -3,8 +3,6 @@
 
 use std::sync::Arc;
 
-use felix_uring_machines::group::members::WatchedGroup;
-use felix_uring_machines::group::queue::QueueGroup;
 use felix_uring_machines::group::stored::GroupLogs;
 use felix_uring_machines::group::{GroupOp, GroupRefusal, SeekTo};
 use felix_uring_machines::keep::{Admission, Cause, Keeper, Rewind, Unfinished};

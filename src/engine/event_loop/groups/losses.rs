@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_uring_catalog::NameMap;
-use felix_uring_machines::group::queue::QueueGroup;
 use felix_uring_machines::group::stored::GroupLogs;
 use felix_uring_protocol::ids::ShardId;
 use storage_uring::LogRef;

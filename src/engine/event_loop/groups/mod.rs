@@ -29,11 +29,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use felix_uring_catalog::NameMap;
-use felix_uring_machines::cache::{CacheFailure, CacheLog};
+use felix_uring_machines::cache::CacheLog;
 use felix_uring_machines::group::entry::{KnownEnds, restore};
-use felix_uring_machines::group::members::WatchedGroup;
 use felix_uring_machines::group::progress::Progress;
-use felix_uring_machines::group::queue::QueueGroup;
 use felix_uring_machines::group::{Group, GroupAction, GroupOp, GroupRefusal};
 use felix_uring_machines::replication::leader::Readable;
 use felix_uring_machines::shares::{Pool, Tenant};
@@ -397,7 +395,7 @@ impl Groups {
         for key in &keys {
             let wall_ms = wall_ms(cx);
             self.drive(cx, key, |group, now| {
-                group.refuse_polls(GroupRefusal::Log(CacheFailure::Moved));
+                group.refuse_polls(GroupRefusal::Log(Failure::Moved));
                 group.save_claims(now, wall_ms);
             });
         }
@@ -455,7 +453,7 @@ impl Groups {
         if running.writes_in_flight > 0 {
             self.ending.insert(key.clone(), running.writes_in_flight);
         }
-        running.machine.end(GroupRefusal::Log(CacheFailure::Moved));
+        running.machine.end(GroupRefusal::Log(Failure::Moved));
         while let Some(action) = running.machine.poll_action() {
             if let GroupAction::Answer { ticket, result } = action {
                 self.answer(cx, ticket, result);

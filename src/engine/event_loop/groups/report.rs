@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use felix_uring_machines::group::queue::QueueGroup;
 use felix_uring_machines::group::stored::StoredGroup;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::wire::client::later::CountedGroup;

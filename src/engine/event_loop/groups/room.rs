@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use felix_uring_machines::cache::CacheLog;
-use felix_uring_machines::group::queue::QueueGroup;
 use felix_uring_machines::shares::Tenant;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::limits::{Limit, MAX_GROUP_HELD_PER_CORE, MAX_GROUPS_PER_CORE};
@@ -67,7 +66,11 @@ impl Groups {
             return true;
         }
         // A group that is in memory needs room only for a poll.
-        self.drive(cx, needed, QueueGroup::on_poll_refused);
+        self.drive(
+            cx,
+            needed,
+            felix_uring_machines::group::Group::on_poll_refused,
+        );
         false
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use felix_uring_machines::MonoTime;
-use felix_uring_machines::group::members::{OldestClaim, WatchedGroup};
+use felix_uring_machines::group::members::OldestClaim;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::wire::client::group_status::{
     ClaimView, GroupStatusView, RetryView, RewindView,

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use felix_uring_catalog::etcd::removal::OFFSET_STEP;
 use felix_uring_machines::cache::CacheLog;
 use felix_uring_machines::group::entry::KnownEnds;
-use felix_uring_machines::group::queue::QueueGroup;
 use felix_uring_machines::group::stored::{GroupLogs, StoredGroup};
 use felix_uring_protocol::ids::{ShardId, ShardKind};
 use storage_uring::{LogKind, LogRef};

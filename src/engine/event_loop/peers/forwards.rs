@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use felix_uring_catalog::ShardRoute;
 use felix_uring_catalog::auth::{Action, Grant, Refused, Resource, Verifier};
-use felix_uring_machines::cache::{CacheFailure, CacheRequest};
+use felix_uring_machines::cache::CacheRequest;
 use felix_uring_machines::convert::forward_op_of;
 use felix_uring_machines::outcome::{PeerCode, Target};
 use felix_uring_machines::ownership::{CredentialVerdict, ForwardAdmission, Load, admit_forward};
@@ -183,7 +183,7 @@ impl<H: Host> PeerStream<'_, H> {
         &mut self,
         leader: &Leader,
         id: RequestId,
-        request: Result<CacheRequest, CacheFailure>,
+        request: Result<CacheRequest, Failure>,
         op: &CacheOp,
     ) {
         let routes = Arc::clone(&self.cx.routes);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use felix_uring_catalog::etcd::values::Id;
 use felix_uring_catalog::{RouteTable, ShardRoute, StreamRoute};
-use felix_uring_machines::cache::{CacheFailure, CacheReply, CacheRequest};
+use felix_uring_machines::cache::{CacheReply, CacheRequest};
 use felix_uring_machines::outcome::PeerCode;
 use felix_uring_machines::ownership::names_are_complete;
 use felix_uring_machines::replication::ReplicateAnswer;
@@ -335,7 +335,7 @@ impl<H: Host> PeerStream<'_, H> {
                 | Response::Inspected(_),
             ) => self.close_for_fault("a peer's request got a reply of another kind"),
             Err(Failure::NeedsRoom(bytes)) => {
-                let detail = CacheFailure::room_detail(bytes);
+                let detail = Failure::room_detail(bytes);
                 self.answer(&refusal(
                     kind,
                     correlation,

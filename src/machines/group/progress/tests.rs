@@ -6,7 +6,7 @@ use super::super::entry::{POSITION_BYTES, dead_key, of_position_value, restore};
 use super::super::tests::Rig;
 use super::super::{DeadEntry, GroupAction, GroupOp, GroupReply, Poll, SeekTo};
 use super::*;
-use crate::cache::CacheFailure;
+use crate::Failure;
 
 #[test]
 fn a_record_that_fails_once_in_each_hourly_run_becomes_a_dead_letter() {
@@ -52,7 +52,7 @@ fn claims_do_not_expire_while_the_position_cannot_be_stored() {
     for _ in 0..100 {
         let write = GroupAction::WriteCursor { position: Some(1) };
         assert_eq!(rig.group.poll_action(), Some(write));
-        let failure = Err(CacheFailure::QuorumTimeout);
+        let failure = Err(Failure::QuorumTimeout);
         rig.group.on_cursor_written(rig.now, failure);
         while rig.group.poll_action().is_some() {}
         rig.now = rig.now + Duration::from_secs(1);
@@ -77,7 +77,7 @@ fn failures_in_quick_succession_prolong_each_claim_once() {
         rig.group.on_request(rig.now, ticket, ack);
         let write = GroupAction::WriteCursor { position: Some(1) };
         assert_eq!(rig.group.poll_action(), Some(write));
-        let failure = Err(CacheFailure::QuorumTimeout);
+        let failure = Err(Failure::QuorumTimeout);
         rig.group.on_cursor_written(rig.now, failure);
         while rig.group.poll_action().is_some() {}
         deadlines.extend(rig.group.due.claims.iter().map(|(at, _)| *at));

@@ -7,7 +7,7 @@ use rand::{RngExt, SeedableRng};
 use storage_uring::{ReadBatch, Stamp};
 
 use super::*;
-use crate::cache::CacheFailure;
+use crate::Failure;
 
 mod checkpoints;
 mod retention;
@@ -145,7 +145,7 @@ impl Shard {
         self.tail() - 1
     }
 
-    fn version(&mut self, key: &str) -> Result<Option<u64>, CacheFailure> {
+    fn version(&mut self, key: &str) -> Result<Option<u64>, Failure> {
         loop {
             match self.index.state(key, self.base)? {
                 Some(at) => return Ok(at.version),
@@ -317,7 +317,7 @@ fn a_key_that_did_not_fit_is_refused_and_not_a_miss() {
     shard.fail_over(0);
     shard.commit(&[("new", Some("1"))]);
     shard.is_full = true;
-    assert_eq!(shard.version("old"), Err(CacheFailure::IndexFull));
+    assert_eq!(shard.version("old"), Err(Failure::IndexFull));
     assert_eq!(shard.version("new"), Ok(Some(1)));
 }
 

@@ -226,7 +226,7 @@ fn deleted_keys_that_fill_the_memory_of_a_new_leader_do_not_hold_retention() {
     shard.commit(&[("deleted", None)]);
     shard.fail_over(0);
     shard.is_full = true;
-    assert_eq!(shard.version("copied"), Err(CacheFailure::IndexFull));
+    assert_eq!(shard.version("copied"), Err(Failure::IndexFull));
     while !shard.index.knows_all(shard.base) {
         shard.read_on();
     }

@@ -1,18 +1,21 @@
-//! Why a cache operation failed, and the error that a client or peer gets for it.
+//! Why some work was not done or has an unknown outcome, and the error that a client or peer gets for it.
+
+use std::sync::Arc;
 
 use felix_uring_protocol::limits::Limit;
 use felix_uring_protocol::wire::client::{ErrorCode, Refusal, RetryClass};
 
 use crate::client_code::{AppendFailure, invalid, of_append_failure, of_route_refusal};
+use crate::keep::FullBacklog;
 use crate::outcome::PeerCode;
 use crate::ownership::{RouteRefusal, Serving};
 
-/// Why this broker failed or refused a cache operation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum CacheFailure {
+/// Why this broker failed or refused a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Failure {
     /// Ownership or generation changed while the request was in progress.
     Moved,
-    /// The cache's keys are still being loaded from the log, and the queue of waiting requests is full.
+    /// The shard is being opened, or its index loaded.
     NotReady,
     /// A bounded queue on the request's path is full.
     Overloaded,
@@ -41,14 +44,17 @@ pub enum CacheFailure {
     BadCondition,
     /// A watch's initial snapshot would have too many keys.
     SnapshotTooLarge,
-    /// A follower runs an older broker release that cannot store the write.
+    /// A foreign follower cannot store the write.
     OldFollower,
     /// The tenant has used up its share of the resource that the `Limit` names.
     Full(Limit),
     /// The answer needs this many bytes, more than the memory (*room*) reserved for it. Nothing was changed.
     NeedsRoom(u32),
+    Backlog(Arc<FullBacklog>),
 }
 
+/// How long a publisher is asked to wait for the workers of a full queue.
+const BACKLOG_WAIT_MS: u64 = 250;
 const OVERFLOW: &str = "the counter's sum would leave the range of a signed 64-bit number";
 const INDEX_FULL: &str =
     "the tenant holds its share of the 1 GiB for cache keys of a core; delete keys";
@@ -59,11 +65,11 @@ const SNAPSHOT_TOO_LARGE: &str = "too many keys match the watch: use a longer pr
 const OLD_FOLLOWER: &str =
     "a replica of the shard runs a version that cannot store this: upgrade every broker";
 const READ_FAILED: &str = "the value cannot be read";
-/// The prefix of the error detail that carries [`CacheFailure::NeedsRoom`] to a peer; the byte
+/// The prefix of the error detail that carries [`Failure::NeedsRoom`] to a peer; the byte
 /// count follows.
 const NEEDS_ROOM: &str = "bytes needed for the answer: ";
 
-impl CacheFailure {
+impl Failure {
     /// Succeeds if an answer of `bytes` fits the room that was reserved for it.
     pub fn check_room(bytes: usize, room: usize) -> Result<(), Self> {
         match bytes <= room {
@@ -84,7 +90,7 @@ impl CacheFailure {
     }
 
     /// The refusal that a client gets for this failure. `is_write` says whether the operation changes anything.
-    pub fn to_client(self, is_write: bool) -> Refusal {
+    pub fn to_client(&self, is_write: bool) -> Refusal {
         match self {
             Self::Moved => of_route_refusal(RouteRefusal::NotServing(Serving::Fenced)),
             Self::NotReady => of_route_refusal(RouteRefusal::NotServing(Serving::Opening)),
@@ -100,6 +106,8 @@ impl CacheFailure {
                 };
                 Refusal::new(ErrorCode::Overloaded, limit.text()).with_retry_after_ms(wait_ms)
             }
+            Self::Backlog(full) => Refusal::new(ErrorCode::Overloaded, full.to_string())
+                .with_retry_after_ms(BACKLOG_WAIT_MS),
             Self::NeedsRoom(_) => Self::Full(Limit::QueuedBytes).to_client(is_write),
             Self::TooLarge => of_append_failure(AppendFailure::TooLarge),
             Self::Overflow => invalid(OVERFLOW),
@@ -124,11 +132,11 @@ impl CacheFailure {
     }
 
     /// The error code and detail text for the broker that forwarded the request.
-    pub fn to_peer(self) -> (PeerCode, &'static str) {
+    pub fn to_peer(&self) -> (PeerCode, &'static str) {
         match self {
             Self::Moved => (PeerCode::Unavailable, "ownership changed meanwhile"),
-            Self::NotReady => (PeerCode::Unavailable, "the cache is being read"),
-            Self::Overloaded => (
+            Self::NotReady => (PeerCode::Unavailable, "the shard is being opened or loaded"),
+            Self::Overloaded | Self::Backlog(_) => (
                 PeerCode::Overload,
                 "the append queue is full (max-queued-bytes)",
             ),
