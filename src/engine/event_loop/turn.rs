@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use super::context::{Control, CoreMessage, Slice, Ticket, Timer};
 use super::links::Fetcher;
 use crate::event_loop::host::{Host, Mesh, Network, Storage};
-use crate::event_loop::internal_fault::internal_fault;
 
 use super::EventLoop;
 

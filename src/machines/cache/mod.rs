@@ -40,6 +40,7 @@ use bytes::Bytes;
 use felix_uring_protocol::wire::client::messages::CacheCondition;
 use felix_uring_protocol::wire::internal::{CacheOp, CacheOpKind};
 
+use super::Failure;
 use super::forward::ForwardOp;
 
 pub use compact::{Compaction, CompactionLimits, CompactionStep, Copy, LogUse};

@@ -63,18 +63,13 @@ impl Group {
         self.write_entry(offset, EntryWrite::Discard { waiter: ticket });
     }
 
-    /// Finishes any one record without delivering it, and answers once that is durable.
-    pub fn on_skip(&mut self, now: MonoTime, ticket: u64, offset: u64) {
-        self.last_asked = now;
-        self.lapse(now);
-        if let Err(refusal) = self.skip(now, ticket, offset) {
-            self.answer(ticket, Err(refusal));
-        }
-        self.run_polls(now);
-    }
-
-    fn skip(&mut self, now: MonoTime, ticket: u64, offset: u64) -> Result<(), GroupRefusal> {
-        if self.deleting.is_some() || self.entry_writes.contains_key(&offset) {
+    pub(super) fn skip(
+        &mut self,
+        now: MonoTime,
+        ticket: u64,
+        offset: u64,
+    ) -> Result<(), GroupRefusal> {
+        if self.entry_writes.contains_key(&offset) {
             return Err(GroupRefusal::Busy);
         }
         if self.dead.contains(&offset) {

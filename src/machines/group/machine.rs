@@ -17,7 +17,9 @@ use super::ready::ReadyQueue;
 use super::replay::Replay;
 use super::settle::{CursorWriter, EntryWrite};
 use super::waits::Wait;
-use super::{DeadEntry, GroupAction, GroupLimits, GroupOp, GroupRefusal, GroupReply, Restored};
+use super::{
+    DeadEntry, GroupAction, GroupLimits, GroupOp, GroupRefusal, GroupReply, Poll, Restored,
+};
 use crate::MonoTime;
 
 /// An unsettled record: delivered or due for redelivery, and not finished.
@@ -234,12 +236,27 @@ impl Group {
     /// Handles a request; its answer carries `ticket`.
     pub fn on_request(&mut self, now: MonoTime, ticket: u64, op: GroupOp) {
         self.last_asked = now;
-        if self.deleting.is_some() {
+        if self.deleting.is_some() && !matches!(op, GroupOp::Wait(_)) {
             return self.answer(ticket, Err(GroupRefusal::Busy));
         }
         self.lapse(now);
         match op {
             GroupOp::Poll(poll) => self.on_poll(now, ticket, poll, None),
+            GroupOp::Wait(wait) => self.on_wait(now, ticket, wait),
+            GroupOp::Probe { probe, visibility } => {
+                let poll = Poll {
+                    max_records: 1,
+                    visibility: Some(visibility),
+                    ..Poll::default()
+                };
+                self.on_poll(now, ticket, poll, Some(probe));
+            }
+            GroupOp::Release { offset, attempts } => self.on_release(ticket, offset, attempts),
+            GroupOp::Skip { offset } => {
+                if let Err(refusal) = self.skip(now, ticket, offset) {
+                    self.answer(ticket, Err(refusal));
+                }
+            }
             GroupOp::Ack { offset } => self.on_ack(ticket, offset),
             GroupOp::Nack {
                 offset,
@@ -259,7 +276,7 @@ impl Group {
             GroupOp::Redrive { offset } => self.on_redrive(ticket, offset),
             GroupOp::Discard { offset } => self.on_discard(ticket, offset),
             GroupOp::Seek { to, if_new } => self.on_seek(now, ticket, to, if_new),
-            GroupOp::Describe => {
+            GroupOp::Describe | GroupOp::Status { .. } => {
                 let info = self.describe();
                 self.answer(ticket, Ok(GroupReply::Info(info)));
             }
@@ -268,16 +285,9 @@ impl Group {
         self.run_polls(now);
     }
 
-    /// Ends a claim whose member has not worked on the record. The delivery does not count towards a dead letter.
-    pub fn on_release(&mut self, now: MonoTime, ticket: u64, offset: u64, attempts: u32) {
-        self.last_asked = now;
-        if self.deleting.is_some() {
-            return self.answer(ticket, Err(GroupRefusal::Busy));
-        }
-        self.lapse(now);
+    fn on_release(&mut self, ticket: u64, offset: u64, attempts: u32) {
         if self.is_taken_back(offset) {
-            self.answer(ticket, Ok(GroupReply::Settled));
-            return self.run_polls(now);
+            return self.answer(ticket, Ok(GroupReply::Settled));
         }
         // An `attempts` of 0 would also match a record that is not claimed.
         let claim = self.check_claim(offset, attempts.max(1));
@@ -286,7 +296,6 @@ impl Group {
             self.take_back_after(offset);
         }
         self.answer(ticket, claim.map(|()| GroupReply::Settled));
-        self.run_polls(now);
     }
 
     pub fn on_time(&mut self, now: MonoTime) {

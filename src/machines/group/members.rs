@@ -214,6 +214,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::group::GroupOp;
     use crate::group::{GroupLimits, Restored};
 
     /// Connects a client, which then waits for records.
@@ -224,7 +225,11 @@ mod tests {
             address: ([127, 0, 0, 1], 1).into(),
             connection: Arc::downgrade(&connection),
         };
-        group.on_wait(MonoTime::ZERO, ticket, Duration::from_secs(30));
+        group.on_request(
+            MonoTime::ZERO,
+            ticket,
+            GroupOp::Wait(Duration::from_secs(30)),
+        );
         group.note_poller(MonoTime::ZERO, ticket, Arc::new(caller));
         connection
     }

@@ -179,6 +179,21 @@ pub enum SeekTo {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupOp {
     Poll(Poll),
+    /// Answered with no records as soon as a poll might get one, or after this time.
+    Wait(Duration),
+    Probe {
+        probe: Probe,
+        visibility: Duration,
+    },
+    /// Ends a claim whose member has not worked on the record. The delivery does not count towards a dead letter.
+    Release {
+        offset: u64,
+        attempts: u32,
+    },
+    /// Finishes any one record without delivering it. Answered once that is durable.
+    Skip {
+        offset: u64,
+    },
     Ack {
         offset: u64,
     },
@@ -210,7 +225,28 @@ pub enum GroupOp {
         if_new: bool,
     },
     Describe,
+    /// A description with the members, and with the backlog after a seek to `rewind_to`. The driver answers it, since it
+    /// knows the backlog; the machine would answer as for `Describe`.
+    Status {
+        rewind_to: Option<u64>,
+    },
     Delete,
+}
+
+impl GroupOp {
+    /// A client's poll. One for no records only waits.
+    pub fn of_poll(poll: Poll) -> Self {
+        if poll.max_records == 0 && !poll.wait.is_zero() && !poll.reclaim {
+            Self::Wait(poll.wait)
+        } else {
+            Self::Poll(poll)
+        }
+    }
+
+    /// Whether it may claim records.
+    pub fn is_poll(&self) -> bool {
+        matches!(self, Self::Poll(_) | Self::Probe { .. })
+    }
 }
 
 /// A record that a poll delivers to a member.

@@ -65,30 +65,6 @@ impl Group {
         self.limit_answer(ticket, room);
     }
 
-    /// Handles a probe, whose claim lasts for `visibility` and whose answer is limited to `room` bytes.
-    pub fn on_probe(
-        &mut self,
-        now: MonoTime,
-        ticket: u64,
-        probe: Probe,
-        visibility: Duration,
-        room: usize,
-    ) {
-        self.last_asked = now;
-        if self.deleting.is_some() {
-            return self.answer(ticket, Err(GroupRefusal::Busy));
-        }
-        self.lapse(now);
-        let poll = Poll {
-            max_records: 1,
-            visibility: Some(visibility),
-            ..Poll::default()
-        };
-        self.on_poll(now, ticket, poll, Some(probe));
-        self.run_polls(now);
-        self.limit_answer(ticket, room);
-    }
-
     /// Limits the answer of the poll that has just arrived.
     fn limit_answer(&mut self, ticket: u64, room: usize) {
         if let Some(poll) = self.newest_poll(ticket) {

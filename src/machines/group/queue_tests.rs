@@ -141,7 +141,14 @@ fn a_redriven_record_keeps_its_place_after_a_restart() {
 fn a_release_takes_back_the_later_records_too() {
     let mut rig = ordered(3);
     rig.poll(3);
-    rig.group.on_release(rig.now, 1, 1, 1);
+    rig.group.on_request(
+        rig.now,
+        1,
+        GroupOp::Release {
+            offset: 1,
+            attempts: 1,
+        },
+    );
     rig.run();
     rig.ack([0]);
     assert_eq!(rig.poll(3), [(1, 1, 0), (2, 1, 0)]);

@@ -25,12 +25,12 @@ fn seek(rig: &mut Rig, offset: u64) {
 }
 
 fn skip(rig: &mut Rig, offset: u64) {
-    rig.group.on_skip(rig.now, 1, offset);
+    rig.group.on_request(rig.now, 1, GroupOp::Skip { offset });
     assert_eq!(rig.run(), Some(GroupReply::Settled));
 }
 
 fn refusal_of_skip(rig: &mut Rig, offset: u64) -> GroupRefusal {
-    rig.group.on_skip(rig.now, 1, offset);
+    rig.group.on_request(rig.now, 1, GroupOp::Skip { offset });
     match rig.group.poll_action() {
         Some(GroupAction::Answer { result, .. }) => result.unwrap_err(),
         other => panic!("{other:?}"),
@@ -89,7 +89,8 @@ fn a_skip_finishes_one_record_durably_whatever_its_state() {
 #[test]
 fn a_skip_is_answered_only_after_its_write() {
     let mut rig = held_up();
-    rig.group.on_skip(rig.now, 1, 5);
+    rig.group
+        .on_request(rig.now, 1, GroupOp::Skip { offset: 5 });
     let write = GroupAction::WriteCursor { position: Some(0) };
     assert_eq!(rig.group.poll_action(), Some(write));
     assert_eq!(rig.group.poll_action(), None);

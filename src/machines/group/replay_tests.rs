@@ -148,7 +148,7 @@ fn every_replay_leaves_out_skipped_records_until_they_are_trimmed() {
     rig.ask(GroupOp::DeadLetter { offset: 2 });
     rig.ask(GroupOp::Redrive { offset: 2 });
     for offset in [0, 2, 4] {
-        rig.group.on_skip(rig.now, 1, offset);
+        rig.group.on_request(rig.now, 1, GroupOp::Skip { offset });
         rig.run();
     }
     for _ in 0..2 {
@@ -168,7 +168,7 @@ fn discards_that_find_no_room_are_reported() {
     rig.poll(6);
     rig.group.limits.unsettled = 2;
     for offset in [0, 2, 4] {
-        rig.group.on_skip(rig.now, 1, offset);
+        rig.group.on_request(rig.now, 1, GroupOp::Skip { offset });
         rig.run();
     }
     assert_eq!(rig.group.poll_notice(), Some(Notice::DiscardsForgotten(1)));

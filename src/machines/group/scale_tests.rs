@@ -210,7 +210,7 @@ fn take_random_step(rig: &mut Rig, rng: &mut Rng, claimed: &mut BTreeSet<u64>) {
         (0..60, Some(offset), _) => rig.ack([offset]),
         (60..100, Some(offset), _) => rig.nack(offset, 0, rng.below(3) * 10),
         (100..115, Some(offset), _) => _ = rig.ask(GroupOp::DeadLetter { offset }),
-        (115..120, Some(offset), _) => rig.group.on_skip(rig.now, 1, offset),
+        (115..120, Some(offset), _) => rig.group.on_request(rig.now, 1, GroupOp::Skip { offset }),
         (120..125, _, Some(offset)) => _ = rig.ask(GroupOp::Redrive { offset }),
         (125..130, _, Some(offset)) => _ = rig.ask(GroupOp::Discard { offset }),
         (130..133, ..) => rig.base = (rig.base + rng.below(20)).min(rig.tail),

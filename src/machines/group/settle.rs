@@ -505,12 +505,12 @@ impl Group {
                 self.tidy_again();
             }
             Err(_) if is_optional && !self.cursor.is_dirty => self.cursor.has_failed = false,
-            Err(failure) => {
+            Err(ref failure) => {
                 self.cursor.is_in_doubt |=
                     matches!(failure, Failure::QuorumTimeout | Failure::LeadershipLost);
                 // The log may or may not have this write, so no update can follow it.
                 self.cursor.changes = None;
-                self.pause_replay(now, failure);
+                self.pause_replay(now, failure.clone());
                 self.cursor.has_progress |= is_update
                     || self.cursor.committed_progress != Some(progress)
                     || lost != self.cursor.committed_lost

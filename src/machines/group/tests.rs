@@ -202,8 +202,9 @@ impl Rig {
 
     /// Probes, and returns the record's offset and delivery attempts.
     pub(super) fn probe(&mut self, probe: Probe) -> Option<(u64, u32)> {
+        let visibility = Duration::ZERO;
         self.group
-            .on_probe(self.now, 1, probe, Duration::ZERO, usize::MAX);
+            .on_request(self.now, 1, GroupOp::Probe { probe, visibility });
         let Some(GroupReply::Records(records)) = self.run() else {
             panic!("no records");
         };
@@ -368,7 +369,7 @@ fn a_read_wants_no_more_than_its_poll() {
 fn a_wait_ends_with_new_or_due_records_and_claims_none() {
     let mut rig = Rig::new(0);
     let (wait, nothing) = (Duration::from_secs(10), GroupReply::Records(Vec::new()));
-    rig.group.on_wait(rig.now, 7, wait);
+    rig.group.on_request(rig.now, 7, GroupOp::Wait(wait));
     assert_eq!(rig.run(), None);
     rig.tail = 1;
     rig.group.on_bounds(rig.now, 0, 1);
@@ -376,14 +377,14 @@ fn a_wait_ends_with_new_or_due_records_and_claims_none() {
     assert_eq!(rig.poll(1), [(0, 1, 0)]);
 
     rig.nack(0, 1, 3);
-    rig.group.on_wait(rig.now, 8, wait);
+    rig.group.on_request(rig.now, 8, GroupOp::Wait(wait));
     rig.pass(2_000);
     assert!(rig.group.is_awaited());
     rig.pass(2_000);
     assert!(!rig.group.is_awaited());
     assert_eq!(rig.poll(1), [(0, 2, 0)]);
 
-    rig.group.on_wait(rig.now, 9, wait);
+    rig.group.on_request(rig.now, 9, GroupOp::Wait(wait));
     rig.pass(10_000);
     assert!(!rig.group.is_awaited());
 }
@@ -393,7 +394,14 @@ fn a_released_claim_does_not_return_from_the_log() {
     let mut rig = Rig::new(1);
     rig.poll(1);
     rig.hand_over(0);
-    rig.group.on_release(rig.now, 1, 0, 1);
+    rig.group.on_request(
+        rig.now,
+        1,
+        GroupOp::Release {
+            offset: 0,
+            attempts: 1,
+        },
+    );
     assert_eq!(rig.run(), Some(GroupReply::Settled));
     assert_eq!(rig.group.unused_since(), None, "evicted before the write");
     rig.pass(1_000);

@@ -15,16 +15,13 @@ pub(super) struct Wait {
 }
 
 impl Group {
-    /// Answers with no records as soon as a poll might get a record, or after `wait`.
-    pub fn on_wait(&mut self, now: MonoTime, ticket: u64, wait: Duration) {
-        self.last_asked = now;
+    pub(super) fn on_wait(&mut self, now: MonoTime, ticket: u64, wait: Duration) {
         self.has_members = true;
         if self.waits.len() >= self.limits.waiting_polls {
             return self.answer(ticket, Err(GroupRefusal::PollsFull));
         }
         let until = now + wait.min(self.limits.longest_wait);
         self.waits.push(Wait { ticket, until });
-        self.on_time(now);
     }
 
     /// Ends the waits that last until `time` or less; all of them without a time.

@@ -306,6 +306,13 @@ impl Core {
             GroupOp::ListDead => ("dead_letters", json!({})),
             GroupOp::Describe => ("describe", json!({})),
             GroupOp::Delete => ("delete", json!({})),
+            GroupOp::Wait(_)
+            | GroupOp::Probe { .. }
+            | GroupOp::Release { .. }
+            | GroupOp::Skip { .. }
+            | GroupOp::Status { .. } => {
+                unreachable!("simulated members send only the requests of published clients")
+            }
             GroupOp::Seek { to, if_new } => {
                 let start = match to {
                     SeekTo::Earliest => StartAt::Earliest,

@@ -5,8 +5,6 @@ use felix_uring_machines::replication::ReplicaLogKey;
 use felix_uring_machines::replication::leader::{
     HaltedReplica, HeldBackBy, Readable, ShardLeader, ShownMark,
 };
-use felix_uring_machines::subscription::Readable as Bounds;
-use felix_uring_protocol::ids::Offset;
 use felix_uring_protocol::wire::internal::FetchAnswer;
 
 use super::Core;

@@ -33,8 +33,8 @@ use super::auth::Identity;
 use super::requests::{found, shard_at};
 use super::stream::Stream;
 use crate::event_loop::context::{
-    self, ClientGroup, ClientQuery, Context, Failure, GroupTask, GroupWork, Query, Reply, Response,
-    Room, Waiter, Work,
+    self, ClientGroup, ClientQuery, Context, Failure, GroupWork, Query, Reply, Response, Room,
+    Waiter, Work,
 };
 use crate::event_loop::host::Host;
 
@@ -47,7 +47,7 @@ struct Parsed {
     group: String,
     request_id: u64,
     action: Action,
-    op: GroupTask,
+    op: GroupOp,
 }
 
 /// Splits a message into what all of them have and its operation.
@@ -61,7 +61,7 @@ macro_rules! parsed {
             group: $m.group,
             request_id: $m.request_id,
             action: Action::$action,
-            op: GroupTask::from($op),
+            op: $op,
         }
     };
 }
@@ -81,7 +81,7 @@ impl Parsed {
                     member,
                     reclaim: m.reclaim,
                 };
-                parsed!(m, GroupConsume, GroupOp::Poll(poll))
+                parsed!(m, GroupConsume, GroupOp::of_poll(poll))
             }
             Request::GroupAck(m) => {
                 parsed!(m, GroupConsume, GroupOp::Ack { offset: m.offset })
@@ -132,11 +132,7 @@ impl Parsed {
                     Probe::Untried
                 };
                 let visibility = Duration::from_millis(request.visibility_ms);
-                parsed!(
-                    request,
-                    GroupConsume,
-                    GroupTask::Probe { probe, visibility }
-                )
+                parsed!(request, GroupConsume, GroupOp::Probe { probe, visibility })
             }
             _ => return Err(invalid("not a group request")),
         };
@@ -182,7 +178,7 @@ impl<H: Host> Stream<'_, H> {
         identity: &Identity,
         m: GroupRelease,
     ) -> Result<(), Refusal> {
-        let release = GroupTask::Release {
+        let release = GroupOp::Release {
             offset: m.offset,
             attempts: m.attempts,
         };
@@ -196,7 +192,7 @@ impl<H: Host> Stream<'_, H> {
         identity: &Identity,
         m: GroupSkip,
     ) -> Result<(), Refusal> {
-        let parsed = parsed!(m, GroupManage, GroupTask::Skip { offset: m.offset });
+        let parsed = parsed!(m, GroupManage, GroupOp::Skip { offset: m.offset });
         self.start_group(routes, identity, Requested::OneShotAtLeader, parsed)
     }
 
@@ -255,7 +251,7 @@ impl<H: Host> Stream<'_, H> {
         let features = self.state.session.offer().features();
         let room = if m.op.is_poll() && self.state.poll.is_none() {
             Room::unreserved()
-        } else if m.op.is_poll() || matches!(m.op, GroupTask::Op(GroupOp::ListDead)) {
+        } else if m.op.is_poll() || matches!(m.op, GroupOp::ListDead) {
             self.reserve(USUAL_ANSWER_BYTES)
         } else {
             Room::default()
@@ -328,7 +324,7 @@ impl<H: Host> Stream<'_, H> {
     pub(super) fn send_group(&mut self, taken: Box<ClientGroup>) {
         let (mut op, route) = (taken.op.clone(), self.cx.routes.shard(&taken.shard));
         let is_poll = op.task.is_poll();
-        if let GroupTask::Op(GroupOp::Poll(poll)) = &mut op.task {
+        if let GroupOp::Poll(poll) = &mut op.task {
             // A poll does not hold on to much room while it waits.
             poll.wait = if taken.room.is_large() {
                 Duration::ZERO
@@ -351,7 +347,7 @@ impl<H: Host> Stream<'_, H> {
 }
 
 fn wait_left(cx: &Context<impl Host>, request: &ClientGroup) -> Duration {
-    let GroupTask::Op(GroupOp::Poll(poll)) = &request.op.task else {
+    let GroupOp::Poll(poll) = &request.op.task else {
         return Duration::ZERO;
     };
     let wait = poll.wait.min(cx.settings.groups.longest_wait);

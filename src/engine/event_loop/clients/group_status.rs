@@ -5,6 +5,7 @@ use std::sync::Arc;
 use felix_uring_catalog::RouteTable;
 use felix_uring_catalog::auth::{Action, Resource};
 use felix_uring_machines::client_session::Requested;
+use felix_uring_machines::group::GroupOp;
 use felix_uring_protocol::limits::USUAL_ANSWER_BYTES;
 use felix_uring_protocol::wire::client::Refusal;
 use felix_uring_protocol::wire::client::group_status::GroupStatus;
@@ -14,7 +15,7 @@ use super::group::check_group_name;
 use super::requests::{found, shard_at};
 use super::stream::Stream;
 use crate::event_loop::context::{
-    ClientQuery, Failure, GroupTask, GroupWork, Inspection, Query, Reply, Response, Work,
+    ClientQuery, Failure, GroupWork, Inspection, Query, Reply, Response, Work,
 };
 use crate::event_loop::host::Host;
 
@@ -45,7 +46,7 @@ impl<H: Host> Stream<'_, H> {
         let work = Work::Group {
             group: Arc::clone(&group),
             op: GroupWork {
-                task: GroupTask::Status { rewind_to },
+                task: GroupOp::Status { rewind_to },
                 caller: identity.caller(self.conn),
             },
             room: USUAL_ANSWER_BYTES,

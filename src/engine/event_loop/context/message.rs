@@ -10,7 +10,7 @@ use felix_uring_machines::MonoTime;
 use felix_uring_machines::cache::watch::{Held, WatchFilter};
 use felix_uring_machines::cache::{CacheLog, CacheReply, CacheRequest};
 use felix_uring_machines::group::members::Caller;
-use felix_uring_machines::group::{GroupOp, GroupRefusal, GroupReply, Probe};
+use felix_uring_machines::group::{GroupOp, GroupRefusal, GroupReply};
 use felix_uring_machines::outcome::Appended;
 use felix_uring_machines::replication::{ReplicaLogKey, ReplicateAnswer, ReplicateBody};
 use felix_uring_machines::stream::{Produced, Sequenced, StateAt};
@@ -72,50 +72,8 @@ impl Request {
 /// A client's request to a consumer group.
 #[derive(Debug, Clone)]
 pub struct GroupWork {
-    pub task: GroupTask,
+    pub task: GroupOp,
     pub caller: Arc<Caller>,
-}
-
-/// [`GroupOp`] is public, and so cannot grow.
-#[derive(Debug, Clone)]
-pub enum GroupTask {
-    Op(GroupOp),
-    Release {
-        offset: u64,
-        attempts: u32,
-    },
-    Skip {
-        offset: u64,
-    },
-    /// A poll for no records that waits, until a poll for some might get one.
-    Wait(std::time::Duration),
-    Probe {
-        probe: Probe,
-        visibility: std::time::Duration,
-    },
-    /// Its reply is an [`Inspection::Group`].
-    Status {
-        rewind_to: Option<u64>,
-    },
-}
-
-impl From<GroupOp> for GroupTask {
-    fn from(op: GroupOp) -> Self {
-        match op {
-            GroupOp::Poll(poll)
-                if poll.max_records == 0 && !poll.wait.is_zero() && !poll.reclaim =>
-            {
-                Self::Wait(poll.wait)
-            }
-            op => Self::Op(op),
-        }
-    }
-}
-
-impl GroupTask {
-    pub(crate) fn is_poll(&self) -> bool {
-        matches!(self, Self::Op(GroupOp::Poll(_)) | Self::Probe { .. })
-    }
 }
 
 pub enum Work {
@@ -353,7 +311,7 @@ pub enum ReadRequest {
     Value { at: u64 },
 }
 
-pub type Reply = Result<Response, Failure>;
+pub(crate) type Reply = Result<Response, Failure>;
 
 pub enum Response {
     Appended(Appended),

@@ -50,8 +50,8 @@ pub(super) use felix_uring_machines::keep::FullBacklog;
 pub(super) use gather::BatchWaiter;
 pub use message::{Control, CoreMessage};
 pub(super) use message::{
-    GroupTask, GroupWork, Inspection, Listing, Read, ReadRequest, Reply, Request, Response,
-    SharedBatches, StreamOp, StreamReply, TrimOp, TrimReply, WatchRead, Work,
+    GroupWork, Inspection, Listing, Read, ReadRequest, Reply, Request, Response, SharedBatches,
+    StreamOp, StreamReply, TrimOp, TrimReply, WatchRead, Work,
 };
 pub(super) use meters::{Admission, Meter, Throttled};
 pub(super) use publishers::Publishers;

@@ -41,8 +41,7 @@ use storage_uring::LogRef;
 
 use super::caches::Caches;
 use super::context::{
-    Alarm, Context, Failure, GroupKey, GroupTask, GroupWork, Inspection, Response, Slice, Slots,
-    Ticket,
+    Alarm, Context, Failure, GroupKey, GroupWork, Inspection, Response, Slice, Slots, Ticket,
 };
 use super::host::{Decision, Host, Storage};
 use super::replication::Leading;
@@ -199,31 +198,27 @@ impl Groups {
         let (ticket, key) = (request.ticket, request.key);
         let GroupWork { task, caller } = request.op;
         let is_poll = task.is_poll();
-        let is_member = is_poll || matches!(task, GroupTask::Wait(_));
+        let is_member = is_poll || matches!(task, GroupOp::Wait(_));
         let (tenant, cap) = (cx.tenant(&key.0.tenant), cx.cap(MAX_GROUP_HELD_PER_CORE));
         if is_poll && !self.make_room(cx, &key, |groups| groups.held.has_room(tenant, cap)) {
             return cx.reply(ticket, Err(Failure::Full(Limit::GroupRecords)));
         }
-        if let GroupTask::Op(op @ (GroupOp::Seek { .. } | GroupOp::Delete)) = &task {
-            if let Err(refusal) = self.hold_for_rewind(cx, caches, log, &key, op) {
+        if matches!(task, GroupOp::Seek { .. } | GroupOp::Delete) {
+            if let Err(refusal) = self.hold_for_rewind(cx, caches, log, &key, &task) {
                 return cx.reply(ticket, Ok(Response::Group(Err(refusal))));
             }
-            if *op == GroupOp::Delete {
+            if task == GroupOp::Delete {
                 self.prepare_deletion(cx, &key, log);
             }
         }
-        let may_create = is_member
-            || matches!(
-                task,
-                GroupTask::Skip { .. } | GroupTask::Op(GroupOp::Seek { .. })
-            );
+        let may_create = is_member || matches!(task, GroupOp::Skip { .. } | GroupOp::Seek { .. });
         let is_new = |running: &mut Running| !running.machine.exists();
         if may_create && self.get_mut(&key).is_some_and(is_new) {
             self.inherit_loss(cx, caches, &key, log);
             // The stream's other shards count no loss for the group until a tally has named it.
             self.lag_due = cx.mono;
         }
-        if let GroupTask::Status { rewind_to } = task {
+        if let GroupOp::Status { rewind_to } = task {
             let view = self.status(cx, &key, log, rewind_to);
             let inspection = Inspection::Group(Box::new(view));
             return cx.reply(ticket, Ok(Response::Inspected(inspection)));
@@ -236,24 +231,13 @@ impl Groups {
         let mut is_unstored = false;
         self.drive(cx, &key, |group, now| {
             group.on_bounds(now, base, end);
-            if let GroupTask::Op(GroupOp::Extend {
+            if let GroupOp::Extend {
                 offset, attempts, ..
-            }) = task
+            } = task
             {
                 group.note_extender(offset, attempts, Arc::clone(&caller));
             }
-            match task {
-                GroupTask::Op(op) => group.on_request_within(now, number, op, request.room),
-                GroupTask::Release { offset, attempts } => {
-                    group.on_release(now, number, offset, attempts)
-                }
-                GroupTask::Skip { offset } => group.on_skip(now, number, offset),
-                GroupTask::Wait(wait) => group.on_wait(now, number, wait),
-                GroupTask::Probe { probe, visibility } => {
-                    group.on_probe(now, number, probe, visibility, request.room)
-                }
-                GroupTask::Status { .. } => unreachable!("it was answered above"),
-            }
+            group.on_request_within(now, number, task, request.room);
             if is_member {
                 group.note_poller(now, number, caller);
             }
