@@ -11,8 +11,8 @@ use felix_uring_catalog::Consistency;
 use felix_uring_machines::MonoTime;
 use felix_uring_machines::replication::follower::FollowerRequest;
 use felix_uring_machines::replication::leader::{
-    Answered, Ask, AskId, Fetched, FollowerIdx, LogStart, RebuildSlots, ShardEvent, ShardLeader,
-    ShardSpec, ShipLimits,
+    Answered, Fetched, FollowerIdx, LogStart, RebuildSlots, Request, RequestId, ShardEvent,
+    ShardLeader, ShardSpec, ShipLimits,
 };
 use felix_uring_machines::replication::{
     FollowerLog, LogState, ReplicaLog, ReplicaView, ReplicateBody,
@@ -43,8 +43,8 @@ struct Leader {
     machine: ShardLeader,
     connection: u64,
     records: Vec<Bytes>,
-    requests: [VecDeque<(AskId, ReplicateBody)>; 2],
-    answers: [VecDeque<(AskId, Answered)>; 2],
+    requests: [VecDeque<(RequestId, ReplicateBody)>; 2],
+    answers: [VecDeque<(RequestId, Answered)>; 2],
 }
 
 struct Follower {
@@ -95,11 +95,11 @@ impl Leader {
     }
 
     fn send(&mut self, to: FollowerIdx) -> Result<(), String> {
-        while let Some((_, asked)) = self.machine.next_ask(to, NOW, &AnySlot) {
-            let body = match asked.ask {
-                Ask::Status { confirm } => ReplicateBody::Status { confirm },
-                Ask::Probe { at } => ReplicateBody::records(at.0, Payloads::empty()),
-                Ask::Fetch { from, .. } => {
+        while let Some((_, asked)) = self.machine.next_request(to, NOW, &AnySlot) {
+            let body = match asked.request {
+                Request::Status { confirm } => ReplicateBody::Status { confirm },
+                Request::Probe { at } => ReplicateBody::records(at.0, Payloads::empty()),
+                Request::Fetch { from, .. } => {
                     let (end, bytes) = (Offset(from.0 + 1), 1);
                     self.machine.on_fetched(
                         to,
@@ -111,8 +111,11 @@ impl Leader {
                     let payloads = Payloads::from_slices([&self.records[from.0 as usize]]);
                     ReplicateBody::records(from.0, payloads.expect("a short record"))
                 }
-                Ask::Bootstrap { .. } | Ask::Rebuild { .. } | Ask::Trim { .. } => {
-                    return Err(format!("I29: one of two clones asks for {:?}", asked.ask));
+                Request::Bootstrap { .. } | Request::Rebuild { .. } | Request::Trim { .. } => {
+                    return Err(format!(
+                        "I29: one of two clones asks for {:?}",
+                        asked.request
+                    ));
                 }
             };
             let body = self.machine.with_commit(to, LOG, body);
@@ -141,8 +144,8 @@ impl Leader {
             self.machine.on_answer(to, LOG, id, answer, NOW, &AnySlot);
         }
         while let Some(event) = self.machine.poll_event() {
-            if let ShardEvent::Marked { mark } = event {
-                let committed = &self.records[..mark as usize];
+            if let ShardEvent::Committed { commit_offset } = event {
+                let committed = &self.records[..commit_offset as usize];
                 if committed.starts_with(acked) {
                     *acked = committed.to_vec();
                 } else if !acked.starts_with(committed) {

@@ -171,7 +171,7 @@ impl World {
             self.env.judge.on_narrowed(shard, &keys, &owner.journal);
         }
         let held = *planned.held.get_or_insert(tail);
-        owner.mark(shard) >= Some(held)
+        owner.commit_offset(shard) >= Some(held)
     }
 
     /// Whether every follower has caught up in every log. The commit offset does not cover companion logs.

@@ -161,7 +161,7 @@ impl Applications {
             _ => 1,
         };
         while self.programs[number].open.len() < wanted {
-            let ask = self.programs[number].next_ask(number);
+            let ask = self.programs[number].next_request(number);
             self.programs[number].open.push_back(self.history.len());
             self.clock += 1;
             let (outcome, began, ended) = (Outcome::Unknown, self.clock, u64::MAX);
@@ -360,7 +360,7 @@ impl Applications {
 }
 
 impl Program {
-    fn next_ask(&mut self, number: usize) -> Ask {
+    fn next_request(&mut self, number: usize) -> Ask {
         self.steps += 1;
         let (step, key) = (self.steps + number as u64, self.steps / 4 % STATE_KEYS);
         let expected = Some(self.known.unwrap_or(0));

@@ -222,47 +222,50 @@ impl Judge {
     }
 
     /// Checks that a new commit offset has not fallen and is durable on a majority, and that its leader is not fenced.
-    pub fn on_mark(
+    pub fn on_commit_offset(
         &mut self,
         node: usize,
         key: LogKey,
-        (generation, mark): (u64, u64),
+        (generation, commit_offset): (u64, u64),
         replicas: &[usize],
         counted: &[Counted],
         journal: &Journal,
     ) {
         self.replication.counts.marks += 1;
         let durable = journal.durable_tail(key);
-        if mark > durable {
+        if commit_offset > durable {
             self.fail(
                 23,
-                format!("n{node} commits {mark} of {key:?}, synced {durable}"),
+                format!("n{node} commits {commit_offset} of {key:?}, synced {durable}"),
             );
         }
-        let before = self.replication.marks.insert((node, key, generation), mark);
-        if before.is_some_and(|before| before > mark) {
+        let before = self
+            .replication
+            .marks
+            .insert((node, key, generation), commit_offset);
+        if before.is_some_and(|before| before > commit_offset) {
             self.fail(
                 23,
-                format!("n{node} {key:?}: commit offset {before:?} falls to {mark}"),
+                format!("n{node} {key:?}: commit offset {before:?} falls to {commit_offset}"),
             );
         }
         if self.is_fenced(node, key, generation) {
             self.fail(
                 28,
-                format!("n{node} commits {mark} of {key:?} after it was fenced"),
+                format!("n{node} commits {commit_offset} of {key:?} after it was fenced"),
             );
         }
-        self.check_majority(node, key, generation, mark, replicas, counted);
+        self.check_majority(node, key, generation, commit_offset, replicas, counted);
         let history = journal.seen(key).history().iter();
         if history
             .rev()
-            .find(|it| it.start < mark)
+            .find(|it| it.start < commit_offset)
             .is_some_and(|it| it.leader != node)
             && !self.promises.is_on
         {
-            self.check_inherited(node, key, generation, mark, replicas);
+            self.check_inherited(node, key, generation, commit_offset, replicas);
         }
-        self.commit(node, key, mark, journal);
+        self.commit(node, key, commit_offset, journal);
     }
 
     /// An inherited record may be committed only if all replicas hold it, or a majority holds it and has this
@@ -298,20 +301,20 @@ impl Judge {
         said.copied().unwrap_or(0)
     }
 
-    /// Checks that a majority has confirmed `mark`, and that no matched offset exceeds what its follower confirmed.
+    /// Checks that a majority has confirmed `commit_offset`, and that no matched offset exceeds what its follower confirmed.
     fn check_majority(
         &mut self,
         node: usize,
         key: LogKey,
         generation: u64,
-        mark: u64,
+        commit_offset: u64,
         replicas: &[usize],
         counted: &[Counted],
     ) {
         let empty = BTreeMap::new();
         let answered = self.replication.answered.get(&(key, generation));
         let answered = answered.unwrap_or(&empty);
-        let is_there = |at: &&usize| **at != node && answered.get(*at) >= Some(&mark);
+        let is_there = |at: &&usize| **at != node && answered.get(*at) >= Some(&commit_offset);
         let holders: Vec<usize> = replicas.iter().filter(is_there).copied().collect();
         let is_halted = |at: &usize| counted.iter().any(|c| c.node == *at && c.is_halted);
         let sound = holders.iter().filter(|at| !is_halted(at)).count();
@@ -330,12 +333,13 @@ impl Judge {
         } else {
             24
         };
-        let seen =
-            format!("n{node} commits {mark} of {key:?} at {generation}: {answered:?}, {counted:?}");
+        let seen = format!(
+            "n{node} commits {commit_offset} of {key:?} at {generation}: {answered:?}, {counted:?}"
+        );
         self.fail(invariant, seen);
     }
 
-    fn commit(&mut self, node: usize, key: LogKey, mark: u64, journal: &Journal) {
+    fn commit(&mut self, node: usize, key: LogKey, commit_offset: u64, journal: &Journal) {
         let Some(image) = journal.on_disk(key) else {
             return;
         };
@@ -348,9 +352,9 @@ impl Judge {
             };
         }
         let base = image.base.max(committed.base);
-        let changed =
-            (base..mark.min(committed.tail())).find(|offset| !committed.is_held(*offset, image));
-        for offset in committed.tail()..mark {
+        let changed = (base..commit_offset.min(committed.tail()))
+            .find(|offset| !committed.is_held(*offset, image));
+        for offset in committed.tail()..commit_offset {
             committed.records.extend(image.record(offset).cloned());
         }
         if let Some(offset) = changed {
@@ -366,7 +370,7 @@ impl Judge {
         key: LogKey,
         generation: u64,
         body: &ReplicateBody,
-        mark: Option<u64>,
+        commit_offset: Option<u64>,
         acknowledge: Acknowledge,
     ) {
         if self.is_fenced(node, key, generation) {
@@ -375,9 +379,10 @@ impl Judge {
             self.fail(28, seen);
         }
         let base = match body {
-            ReplicateBody::Committed { commit, .. } if Some(*commit) > mark => {
-                let seen =
-                    format!("n{node} tells n{to} the commit offset {commit}, marked {mark:?}");
+            ReplicateBody::Committed { commit, .. } if Some(*commit) > commit_offset => {
+                let seen = format!(
+                    "n{node} tells n{to} the commit offset {commit}, marked {commit_offset:?}"
+                );
                 return self.fail(24, seen);
             }
             ReplicateBody::Records { .. }
@@ -399,7 +404,7 @@ impl Judge {
                 *base_offset
             }
         };
-        let bound = mark.unwrap_or(0).max(self.committed_tail(key));
+        let bound = commit_offset.unwrap_or(0).max(self.committed_tail(key));
         if acknowledge == Acknowledge::Quorum && key.log.is_main() && base > bound {
             let seen = format!("n{node} places {key:?} of n{to} at {base}, committed {bound}");
             self.fail(30, seen);

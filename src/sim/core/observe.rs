@@ -326,8 +326,8 @@ impl Core {
             ShardEvent::Opened if env.etcd.is_on => {
                 env.check_opened(node, shard, generation, self.journal.durable_tail(keys[0]))
             }
-            ShardEvent::Marked { mark } if env.etcd.is_on => {
-                replicas = env.check_commit(shard, generation, mark)
+            ShardEvent::Committed { commit_offset } if env.etcd.is_on => {
+                replicas = env.check_commit(shard, generation, commit_offset)
             }
             _ => {}
         }
@@ -338,9 +338,16 @@ impl Core {
                 judge.on_opened(node, &keys, generation, journal);
             }
             ShardEvent::Superseded => led.is_open = false,
-            ShardEvent::Marked { mark } => {
-                led.commit = Some(mark);
-                judge.on_mark(node, keys[0], (generation, mark), &replicas, all, journal);
+            ShardEvent::Committed { commit_offset } => {
+                led.commit = Some(commit_offset);
+                judge.on_commit_offset(
+                    node,
+                    keys[0],
+                    (generation, commit_offset),
+                    &replicas,
+                    all,
+                    journal,
+                );
             }
             ShardEvent::RebuildStarted { follower, log } if SimLog::of(log).is_main() => {
                 let it = all[usize::from(follower.0)];

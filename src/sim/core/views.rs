@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use felix_uring_machines::replication::ReplicaLogKey;
 use felix_uring_machines::replication::leader::{
-    HaltedReplica, HeldBackBy, Readable, ShardLeader, ShownMark,
+    HaltedReplica, HeldBackBy, Readable, ShardLeader, ShownCommit,
 };
 use felix_uring_protocol::wire::internal::FetchAnswer;
 
@@ -35,8 +35,8 @@ impl Core {
     }
 
     /// The commit offset of a shard that this core leads.
-    pub fn mark(&self, shard: usize) -> Option<u64> {
-        self.leader(shard)?.mark()
+    pub fn commit_offset(&self, shard: usize) -> Option<u64> {
+        self.leader(shard)?.commit_offset()
     }
 
     /// The lag of the slowest follower, in records; `None` if a follower is halted or this core is not the leader.
@@ -106,8 +106,8 @@ impl Core {
 
     /// The part of a shard's stream that readers may see.
     pub fn readable(&self, env: &Env, shard: usize) -> Readable {
-        let mut shown = ShownMark::default();
-        if let Some(commit) = self.mark(shard) {
+        let mut shown = ShownCommit::default();
+        if let Some(commit) = self.commit_offset(shard) {
             shown.raise(commit);
         }
         let held_back = match env.catalog.needs_majority(shard) {

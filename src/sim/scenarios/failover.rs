@@ -173,9 +173,9 @@ fn a_leader_cut_off_from_etcd_is_replaced(w: &mut World) {
         assert!(w.publish(0, 1) == 1 || w.leader(STREAM) == b);
         assert!(w.committed() < 30, "the lease does not end");
     }
-    let commit = w.nodes[0][0].mark(STREAM);
+    let commit = w.nodes[0][0].commit_offset(STREAM);
     w.publish(0, 2);
-    assert!(commit > Some(15) && w.nodes[0][0].mark(STREAM) <= commit);
+    assert!(commit > Some(15) && w.nodes[0][0].commit_offset(STREAM) <= commit);
     w.expect_leader(b, 1);
 }
 

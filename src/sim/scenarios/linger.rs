@@ -169,7 +169,7 @@ fn a_linger_prolongs_no_stall(world: &mut World) {
     let followers = begin(world, MAX_LINGER);
     world.pause(followers.in_sync, 5_000_000);
     world.send_publish(0);
-    let is_committed = |world: &World| world.nodes[0][0].mark(STREAM) == Some(4);
+    let is_committed = |world: &World| world.nodes[0][0].commit_offset(STREAM) == Some(4);
     let is_in_time = world.within(100 + AT_ONCE_MS, is_committed);
     assert!(is_in_time, "I97: a linger has put off a replacement");
 }

@@ -197,7 +197,9 @@ impl<'a> Load<'a> {
             streams.clone().all(|shard| {
                 let leader = &world.nodes[world.leader(shard)][0];
                 let tail = leader.journal.durable_tail(stream_of(shard));
-                leader.mark(shard).is_some_and(|commit| tail <= commit + 24)
+                leader
+                    .commit_offset(shard)
+                    .is_some_and(|commit| tail <= commit + 24)
             })
         });
     }

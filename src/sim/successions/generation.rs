@@ -9,8 +9,8 @@ use felix_uring_catalog::etcd::notice::Proposed;
 use felix_uring_machines::MonoTime;
 use felix_uring_machines::replication::follower::FollowerRequest;
 use felix_uring_machines::replication::leader::{
-    Answered, Ask, Asked, Fetched, FollowerFacts, FollowerIdx, InSyncSpec, LogStart, ShardEvent,
-    ShardLeader, ShardSpec, ShipLimits,
+    Answered, Fetched, FollowerFacts, FollowerIdx, InSyncSpec, LogStart, NumberedRequest, Request,
+    ShardEvent, ShardLeader, ShardSpec, ShipLimits,
 };
 use felix_uring_machines::replication::{FollowerLog, ReplicaLog, ReplicaView, ReplicateBody};
 use felix_uring_protocol::ids::{Generation, NodeId, Offset};
@@ -178,7 +178,7 @@ impl<'a> Run<'a> {
             .all(|follower| follower.machine.is_some());
         let must_commit = self.variant.is_on_etcd && reaches_all;
         check(
-            !must_commit || self.machine.mark() == Some(self.own().len() as u64),
+            !must_commit || self.machine.commit_offset() == Some(self.own().len() as u64),
             "I61: a leader that reaches all followers does not commit its log",
         )
     }
@@ -203,7 +203,7 @@ impl<'a> Run<'a> {
     /// Returns whether there was a request for that follower.
     fn deliver(&mut self, place: usize) -> Result<bool, &'static str> {
         let to = FollowerIdx(place as u16);
-        let Some((log, asked)) = self.machine.next_ask(to, self.now, &AnySlot) else {
+        let Some((log, asked)) = self.machine.next_request(to, self.now, &AnySlot) else {
             return Ok(false);
         };
         let request = FollowerRequest {
@@ -242,20 +242,24 @@ impl<'a> Run<'a> {
         Ok(true)
     }
 
-    fn body(&mut self, to: FollowerIdx, Asked { id, ask }: Asked) -> ReplicateBody {
-        match ask {
-            Ask::Status { confirm } => ReplicateBody::Status { confirm },
-            Ask::Bootstrap { base } => ReplicateBody::Bootstrap {
+    fn body(
+        &mut self,
+        to: FollowerIdx,
+        NumberedRequest { id, request }: NumberedRequest,
+    ) -> ReplicateBody {
+        match request {
+            Request::Status { confirm } => ReplicateBody::Status { confirm },
+            Request::Bootstrap { base } => ReplicateBody::Bootstrap {
                 base_offset: base.0,
             },
-            Ask::Rebuild { base } => ReplicateBody::Rebuild {
+            Request::Rebuild { base } => ReplicateBody::Rebuild {
                 base_offset: base.0,
             },
-            Ask::Trim { base } => ReplicateBody::Trim {
+            Request::Trim { base } => ReplicateBody::Trim {
                 base_offset: base.0,
             },
-            Ask::Probe { at } => self.batch(to, at.0, 0),
-            Ask::Fetch { from, .. } => {
+            Request::Probe { at } => self.batch(to, at.0, 0),
+            Request::Fetch { from, .. } => {
                 let fetched = Fetched::Records {
                     end: Offset(from.0 + 1),
                     bytes: 1,
@@ -299,7 +303,7 @@ impl<'a> Run<'a> {
             match self.machine.poll_event() {
                 Some(ShardEvent::Record { .. }) => self.record_generation(),
                 Some(ShardEvent::Opened) => self.check_opened()?,
-                Some(ShardEvent::Marked { mark }) => self.on_commit(mark),
+                Some(ShardEvent::Committed { commit_offset }) => self.on_commit(commit_offset),
                 Some(_) => {}
                 None => break,
             }

@@ -141,7 +141,7 @@ impl Groups {
     ) -> Result<Option<LogRef>, Failure> {
         cx.check_leads(shard, generation).or(Err(Failure::Moved))?;
         let log = cx.main_log(shard)?;
-        if cx.readable(log) == Readable::NoMark {
+        if cx.readable(log) == Readable::NoCommitOffset {
             // Nobody can say yet which records of the shard will stay.
             return Err(Failure::NotReady);
         }

@@ -81,7 +81,7 @@ impl Logs {
             ReadRequest::Value { at } if at < end => (at, 1, false),
             ReadRequest::Value { .. } => return cx.reply(ticket, Err(Failure::NotReady)),
             ReadRequest::Bounds | ReadRequest::Latest | ReadRequest::Range { .. }
-                if readable == Readable::NoMark =>
+                if readable == Readable::NoCommitOffset =>
             {
                 return cx.reply(ticket, Err(Failure::NotReady));
             }

@@ -2,7 +2,7 @@
 
 use felix_uring_protocol::ids::{Generation, NodeId};
 
-use super::position::mark_at_first_contact;
+use super::position::match_at_first_contact;
 use super::{DiskWork, FollowerLog, FollowerNote, FollowerRequest, LogHealth, Matched, Stage};
 use crate::outcome::PeerCode;
 use crate::ownership::{ReplicaSetView, check_replication};
@@ -112,7 +112,7 @@ impl FollowerLog {
     }
 
     /// Initialises the matched offset at a generation's first request: to the tail if that is 0 or the newest records
-    /// arrived under this generation, and otherwise to the result of `carried_mark`.
+    /// arrived under this generation, and otherwise to the result of `carried_match`.
     fn make_contact(&mut self, request: &FollowerRequest) {
         let connection = request.connection;
         if let Some(matched) = &mut self.matched
@@ -125,11 +125,11 @@ impl FollowerLog {
         }
         let newest = self.at.history.newest(self.at.tail);
         let generation = request.generation;
-        let mark = mark_at_first_contact(self.at.base, self.at.tail, newest, generation)
-            .or_else(|| self.carried_mark(request, newest?));
+        let match_offset = match_at_first_contact(self.at.base, self.at.tail, newest, generation)
+            .or_else(|| self.carried_match(request, newest?));
         self.matched = Some(Matched {
             generation,
-            mark,
+            match_offset,
             connection: Some(connection),
         });
     }
@@ -137,12 +137,12 @@ impl FollowerLog {
     /// The previous generation's matched offset, provided that one leader process has led since the log's newest
     /// records arrived: the catalog has named no other leader, and `request` came on the connection that the previous
     /// generation used.
-    fn carried_mark(&self, request: &FollowerRequest, newest: Newest) -> Option<u64> {
+    fn carried_match(&self, request: &FollowerRequest, newest: Newest) -> Option<u64> {
         let was = self.matched.as_ref()?;
         let same_leader = self.leader_since <= newest.generation;
         let same_process = was.connection == Some(request.connection);
         let reaches_back = was.generation >= newest.generation;
-        was.mark
+        was.match_offset
             .filter(|_| same_leader && same_process && reaches_back)
     }
 }

@@ -16,7 +16,7 @@ impl FollowerLog {
             return;
         }
         let discards_unmatched = match work {
-            DiskWork::RaiseBase { base, .. } => self.match_mark() < Some(base),
+            DiskWork::RaiseBase { base, .. } => self.match_offset() < Some(base),
             _ => matches!(work, DiskWork::Place { .. }),
         };
         let at = &mut self.at;
@@ -134,8 +134,11 @@ impl FollowerLog {
         match owed.answer {
             OwedAnswer::Fixed(answer) => answer,
             OwedAnswer::Matched => {
-                let mark = self.matched.as_ref().and_then(|matched| matched.mark);
-                let known = mark.unwrap_or(self.at.base);
+                let match_offset = self
+                    .matched
+                    .as_ref()
+                    .and_then(|matched| matched.match_offset);
+                let known = match_offset.unwrap_or(self.at.base);
                 ReplicateAnswer::Ok {
                     durable_offset: known.min(self.at.durable_tail),
                 }

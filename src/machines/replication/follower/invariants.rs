@@ -35,7 +35,7 @@ impl FollowerLog {
             } => {
                 require(tail >= at.commit, "I3: a truncation of committed records")?;
                 require(
-                    Some(tail) >= self.match_mark(),
+                    Some(tail) >= self.match_offset(),
                     "I20: a truncation of records that match the leader's",
                 )?;
                 let newest = at.history.newest(at.tail);

@@ -83,7 +83,7 @@ pub struct FollowerState {
     /// The highest generation accepted.
     pub accepted: Generation,
     /// The matched offset: below it, this process knows that the log equals the current leader's.
-    pub match_mark: Option<u64>,
+    pub match_offset: Option<u64>,
     /// The number of requests that are queued or still being compared with the log.
     pub waiting: usize,
     /// The number of requests whose answers wait for disk writes to become durable.
@@ -94,7 +94,7 @@ pub struct FollowerState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Matched {
     generation: Generation,
-    mark: Option<u64>,
+    match_offset: Option<u64>,
     /// The connection that carried all requests of this generation; `None` if there were several.
     connection: Option<u64>,
 }
@@ -255,7 +255,7 @@ impl FollowerLog {
             tail: self.at.tail,
             durable_tail: self.at.durable_tail,
             accepted: self.at.accepted,
-            match_mark: self.match_mark(),
+            match_offset: self.match_offset(),
             waiting: self.waiting.len() + usize::from(self.current.is_some()),
             owed: self.owed.len(),
         }
@@ -275,7 +275,7 @@ impl FollowerLog {
             .generation_of(self.at.tail.checked_sub(1)?)?;
         let is_of_its_run = newest >= self.leader_since;
         matched
-            .mark
+            .match_offset
             .filter(|_| matched.generation == generation && is_of_its_run)
     }
 
@@ -287,7 +287,7 @@ impl FollowerLog {
         let is_settled = self.health != LogHealth::Poisoned
             && self.resync.is_none()
             && !self.is_discarding_unmatched();
-        let matched = self.match_mark()?.min(self.at.durable_tail);
+        let matched = self.match_offset()?.min(self.at.durable_tail);
         (is_settled && self.at.accepted == generation).then_some(matched)
     }
 
@@ -303,7 +303,7 @@ impl FollowerLog {
     pub fn released_below(&self) -> u64 {
         let released = self.released.filter(|it| it.0 == self.at.accepted);
         let base = released.map(|(_, base)| base);
-        base.min(self.match_mark())
+        base.min(self.match_offset())
             .filter(|_| self.violation.is_none())
             .unwrap_or(0)
     }
@@ -532,7 +532,7 @@ impl FollowerLog {
         Positions {
             base: self.at.base,
             tail: self.at.tail,
-            match_mark: self.match_mark(),
+            match_offset: self.match_offset(),
             newest: self.at.history.newest(self.at.tail),
             commit: self.at.commit,
             is_given_up: false,
@@ -573,8 +573,8 @@ impl FollowerLog {
     }
 
     #[inline]
-    fn match_mark(&self) -> Option<u64> {
-        self.matched.as_ref()?.mark
+    fn match_offset(&self) -> Option<u64> {
+        self.matched.as_ref()?.match_offset
     }
 
     fn note(&mut self, note: FollowerNote) {

@@ -15,7 +15,7 @@ pub struct Positions {
     /// One past the last record.
     pub tail: u64,
     /// The matched offset: below it the log is known to equal the current leader's; `None` if nothing is known.
-    pub match_mark: Option<u64>,
+    pub match_offset: Option<u64>,
     /// The newest generation that has written records to this log.
     pub newest: Option<Newest>,
     /// One past the last record known to be held by a majority; 0 when unknown.
@@ -29,7 +29,7 @@ pub struct Positions {
 /// If the newest records arrived under that generation, the older records were checked against this leader's first, so
 /// the whole log matches. An empty log at offset 0 matches trivially. An empty log with a higher base does not: it may
 /// never have held the leader's records below that base.
-pub fn mark_at_first_contact(
+pub fn match_at_first_contact(
     base: u64,
     tail: u64,
     newest: Option<Newest>,
@@ -53,8 +53,8 @@ pub fn highest_start(at: &Positions) -> u64 {
 /// Only that and the commit offset prove a prefix equal; an equal record does not, because clients resend. The last
 /// proven record is compared all the same, which exposes a leader whose disk was restored from a backup.
 pub(super) fn highest_start_given(at: &Positions, common_end: u64) -> u64 {
-    if let Some(mark) = at.match_mark {
-        return mark.max(at.base);
+    if let Some(match_offset) = at.match_offset {
+        return match_offset.max(at.base);
     }
     let known = common_end.max(at.commit).min(at.tail);
     at.base.max(known.saturating_sub(1))
@@ -70,7 +70,7 @@ pub fn overlap(at: &Positions, first: u64, end: u64) -> Range<u64> {
 /// matched up to its base. Such a batch must not be acknowledged: the records that this replica trimmed at those
 /// offsets may have differed from the batch's.
 pub fn is_below_the_unknown(at: &Positions, first: u64, end: u64) -> bool {
-    first < at.base && at.match_mark < Some(at.base) && overlap(at, first, end).is_empty()
+    first < at.base && at.match_offset < Some(at.base) && overlap(at, first, end).is_empty()
 }
 
 /// Why a differing suffix may not be truncated.
@@ -103,13 +103,16 @@ pub fn droppable(
             return Err(Undroppable::BeforeItsStart);
         }
     }
-    if at.match_mark.is_some_and(|mark| difference < mark) {
+    if at
+        .match_offset
+        .is_some_and(|match_offset| difference < match_offset)
+    {
         return Err(Undroppable::Agreed);
     }
     if difference < at.commit {
         return Err(Undroppable::BelowCommit);
     }
-    if difference == at.base && at.base > 0 && at.match_mark < Some(at.base) {
+    if difference == at.base && at.base > 0 && at.match_offset < Some(at.base) {
         return Err(Undroppable::NothingAgreed);
     }
     Ok(())
@@ -119,7 +122,7 @@ pub fn droppable(
 /// Nothing is left to compare, so only a rebuild can establish a match.
 pub fn has_nothing_to_show(at: &Positions) -> bool {
     let is_empty = at.base == at.tail && at.base > 0;
-    is_empty && at.newest.is_some() && at.match_mark < Some(at.base)
+    is_empty && at.newest.is_some() && at.match_offset < Some(at.base)
 }
 
 #[cfg(test)]
@@ -134,11 +137,11 @@ mod tests {
         })
     }
 
-    fn at(base: u64, tail: u64, match_mark: Option<u64>, newest: Option<Newest>) -> Positions {
+    fn at(base: u64, tail: u64, match_offset: Option<u64>, newest: Option<Newest>) -> Positions {
         Positions {
             base,
             tail,
-            match_mark,
+            match_offset,
             newest,
             commit: 0,
             is_given_up: false,
@@ -231,9 +234,9 @@ mod tests {
         );
         let whole = at(0, 20, None, newest(2, 0, 0));
         assert_eq!(drop(&whole, 0), Ok(()), "nothing was trimmed");
-        let trimmed = |mark| Positions {
+        let trimmed = |match_offset| Positions {
             is_given_up: true,
-            ..at(10, 20, Some(mark), newest(3, 5, 5))
+            ..at(10, 20, Some(match_offset), newest(3, 5, 5))
         };
         assert_eq!(drop(&trimmed(10), 10), Ok(()));
         assert_eq!(drop(&trimmed(4), 10), Err(Undroppable::NothingAgreed));
@@ -264,17 +267,17 @@ mod tests {
 
     #[test]
     fn first_contact_knows_its_own_generation_and_an_empty_log() {
-        let mark = mark_at_first_contact;
-        assert_eq!(mark(0, 0, None, Generation(3)), Some(0));
-        assert_eq!(mark(4, 4, newest(3, 2, 2), Generation(3)), Some(4));
-        assert_eq!(mark(4, 4, newest(2, 2, 2), Generation(3)), None);
+        let match_offset = match_at_first_contact;
+        assert_eq!(match_offset(0, 0, None, Generation(3)), Some(0));
+        assert_eq!(match_offset(4, 4, newest(3, 2, 2), Generation(3)), Some(4));
+        assert_eq!(match_offset(4, 4, newest(2, 2, 2), Generation(3)), None);
         assert_eq!(
-            mark(4, 4, None, Generation(3)),
+            match_offset(4, 4, None, Generation(3)),
             None,
             "its head was never here"
         );
-        assert_eq!(mark(0, 9, newest(3, 5, 5), Generation(3)), Some(9));
-        assert_eq!(mark(0, 9, newest(2, 5, 5), Generation(3)), None);
-        assert_eq!(mark(0, 9, None, Generation(3)), None);
+        assert_eq!(match_offset(0, 9, newest(3, 5, 5), Generation(3)), Some(9));
+        assert_eq!(match_offset(0, 9, newest(2, 5, 5), Generation(3)), None);
+        assert_eq!(match_offset(0, 9, None, Generation(3)), None);
     }
 }

@@ -31,8 +31,9 @@ impl FollowerLog {
         };
         let highest = highest_start_given(&trusted, common_end);
         // A leader's first probe may lie lower than necessary, since it knows only this log's last generation.
-        let is_too_low =
-            payloads.is_empty() && at.match_mark.is_none() && common_end > range.start.max(at.base);
+        let is_too_low = payloads.is_empty()
+            && at.match_offset.is_none()
+            && common_end > range.start.max(at.base);
         if range.start > highest || is_too_low {
             return self.owe_gap(&request, highest);
         }
@@ -62,7 +63,10 @@ impl FollowerLog {
     /// Answers an empty batch. If the follower has no matched offset yet, it needs a record to compare, and answers
     /// `LogGap` to make the leader send the record before offset `first`.
     fn decide_probe(&mut self, request: FollowerRequest, first: u64) {
-        let is_matched = self.matched.as_ref().is_some_and(|m| m.mark.is_some());
+        let is_matched = self
+            .matched
+            .as_ref()
+            .is_some_and(|m| m.match_offset.is_some());
         if is_matched {
             return self.owe_matched(request);
         }
@@ -75,7 +79,7 @@ impl FollowerLog {
             return self.owe_gap(&request, at.base);
         }
         if at.base == 0 && inherited_end(&request) == Some(0) {
-            self.raise_mark(0);
+            self.raise_match_offset(0);
             return self.owe_matched(request);
         }
         self.owe_ok(&request, first);
@@ -86,14 +90,16 @@ impl FollowerLog {
     /// Once the log matches all that the leader inherited, any further records are a former leader's surplus. They are
     /// truncated first, or they would take effect if this replica were promoted (I71).
     fn owe_matched(&mut self, request: FollowerRequest) {
-        match self.match_mark().zip(inherited_end(&request)) {
-            Some((mark, end)) if mark >= end && mark < self.at.tail => {
-                return self.on_difference(request, mark);
+        match self.match_offset().zip(inherited_end(&request)) {
+            Some((match_offset, end)) if match_offset >= end && match_offset < self.at.tail => {
+                return self.on_difference(request, match_offset);
             }
-            Some((mark, end)) if mark >= end => self.begin_if_first(&request, request.generation),
+            Some((match_offset, end)) if match_offset >= end => {
+                self.begin_if_first(&request, request.generation)
+            }
             Some(_) | None => {}
         }
-        let told = request.body.commit().min(self.match_mark());
+        let told = request.body.commit().min(self.match_offset());
         self.at.commit = self.at.commit.max(told.unwrap_or(0));
         self.owe(&request, OwedAnswer::Matched);
     }
@@ -228,7 +234,7 @@ impl FollowerLog {
         if let Some(violation) = self.violation {
             return self.refuse(&request, PeerCode::StorageFailed, violation.0);
         }
-        self.raise_mark(range.end);
+        self.raise_match_offset(range.end);
         self.owe_matched(request);
     }
 
@@ -249,7 +255,7 @@ impl FollowerLog {
             .skip(skip);
         let mut labels = labels.iter();
         let proven = self.common_end(request).max(self.trusted_commit());
-        let proven = proven.max(self.match_mark().unwrap_or(0));
+        let proven = proven.max(self.match_offset().unwrap_or(0));
         let is_equal = |(offset, (sent, held)): &(u64, (&[u8], &Bytes))| {
             let (mark, time_us) = sent_marks.next().unwrap_or_default();
             let label = labels.next().copied().unwrap_or_default();
@@ -271,9 +277,13 @@ impl FollowerLog {
     }
 
     #[inline]
-    pub(super) fn raise_mark(&mut self, end: u64) {
+    pub(super) fn raise_match_offset(&mut self, end: u64) {
         if let Some(matched) = &mut self.matched {
-            matched.mark = Some(matched.mark.map_or(end, |mark| mark.max(end)));
+            matched.match_offset = Some(
+                matched
+                    .match_offset
+                    .map_or(end, |match_offset| match_offset.max(end)),
+            );
         }
     }
 }

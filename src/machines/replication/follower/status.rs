@@ -9,7 +9,7 @@ impl FollowerLog {
     pub(super) fn decide_status(&mut self, request: &FollowerRequest, confirm: bool) {
         if confirm {
             self.confirmed = Some((request.generation, request.connection));
-            if self.match_mark() == Some(self.at.tail) {
+            if self.match_offset() == Some(self.at.tail) {
                 // The follower's whole log equals the leader's, so add the leader's generation to the follower's
                 // generation history. As with Raft's no-op entry, a later leader then ranks this log above any that
                 // ends in an older generation.

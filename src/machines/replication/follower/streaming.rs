@@ -71,7 +71,7 @@ impl FollowerLog {
     fn is_continued_by(&self, batch: &NextBatch<'_>) -> bool {
         !batch.offsets.is_empty()
             && batch.offsets.start == self.at.tail
-            && self.match_mark() == Some(self.at.tail)
+            && self.match_offset() == Some(self.at.tail)
             && self.last_generation() == Some(batch.generation)
     }
 
@@ -82,7 +82,7 @@ impl FollowerLog {
     pub fn append_next(&mut self, request: u64, batch: &NextBatch<'_>) -> u64 {
         let end = batch.offsets.end;
         self.at.tail = end;
-        self.raise_mark(end);
+        self.raise_match_offset(end);
         self.at.commit = self.at.commit.max(batch.commit.unwrap_or(0).min(end));
         self.last_ticket += 1;
         self.pending.push_back(Pending {

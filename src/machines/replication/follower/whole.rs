@@ -22,8 +22,12 @@ impl FollowerLog {
             return self.wait(request, Stage::AwaitQuiet(Change::Bootstrap { base }));
         }
         if is_there {
-            let mark = self.matched.as_ref().and_then(|matched| matched.mark);
-            let known = mark.map_or(base, |mark| mark.min(self.at.durable_tail));
+            let match_offset = self
+                .matched
+                .as_ref()
+                .and_then(|matched| matched.match_offset);
+            let known =
+                match_offset.map_or(base, |match_offset| match_offset.min(self.at.durable_tail));
             return self.owe_ok(&request, known.max(base));
         }
         let detail = "this replica holds records that start at another offset";
@@ -47,7 +51,7 @@ impl FollowerLog {
     /// A stream keeps matched or committed records until this broker's own retention would trim them too, so a leader
     /// that trims too much cannot make this follower lose records.
     pub(super) fn decide_trim(&mut self, request: &FollowerRequest, base: u64) {
-        let is_matched = self.match_mark() >= Some(base);
+        let is_matched = self.match_offset() >= Some(base);
         let is_held = self.at.base < base && base <= self.at.durable_tail;
         if !self.takes_base && is_held && (is_matched || base <= self.trusted_commit()) {
             if !is_matched {
@@ -137,10 +141,10 @@ impl FollowerLog {
         self.owe_ok(request, base);
     }
 
-    fn match_from(&mut self, request: &FollowerRequest, mark: u64) {
+    fn match_from(&mut self, request: &FollowerRequest, match_offset: u64) {
         self.matched = Some(Matched {
             generation: request.generation,
-            mark: Some(mark),
+            match_offset: Some(match_offset),
             connection: Some(request.connection),
         });
     }

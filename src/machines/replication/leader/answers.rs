@@ -2,7 +2,7 @@
 
 use felix_uring_protocol::ids::Generation;
 
-use super::cursor::{AskId, Cursor, Halt, LogView, Pause, PauseCause, Sent};
+use super::cursor::{Cursor, Halt, LogView, Pause, PauseCause, RequestId, Sent};
 use super::halt::HaltReason;
 use super::limits::ShipLimits;
 use crate::MonoTime;
@@ -84,7 +84,7 @@ pub(super) struct Context<'a> {
 impl Cursor {
     /// Applies the answer to request `id`. If that request was *abandoned* (dropped from `window`, the list of requests
     /// in flight), only a `FencedEpoch` answer has an effect.
-    pub(super) fn on_answer(&mut self, id: AskId, answer: Answered, at: &mut Context<'_>) {
+    pub(super) fn on_answer(&mut self, id: RequestId, answer: Answered, at: &mut Context<'_>) {
         if let Answered::Refused {
             code: PeerCode::FencedEpoch,
             expected,

@@ -5,17 +5,17 @@
 /// Invariants: never above the leader's synced tail (I23), never falls, and counts only what followers have
 /// acknowledged in this generation (I24, I31).
 #[derive(Debug, Clone)]
-pub struct QuorumMark {
+pub struct CommitOffset {
     /// How many replicas must hold a record, including the leader.
     majority: usize,
-    /// Offsets at or below this cannot become the commit offset; see [`QuorumMark::new`].
+    /// Offsets at or below this cannot become the commit offset; see [`CommitOffset::new`].
     floor: Option<u64>,
     released: Option<u64>,
     /// Reused buffer for sorting the replicas' offsets.
     scratch: Vec<u64>,
 }
 
-impl QuorumMark {
+impl CommitOffset {
     /// The commit offset of `members` replicas, including the leader.
     ///
     /// `own_run_start` is the first offset of this leader's *run*: the log's newest generations, which this broker has
@@ -73,10 +73,13 @@ impl QuorumMark {
         self.floor.is_some() && self.released.is_none()
     }
 
-    /// Raises the commit offset to `mark`, a result of [`Self::candidate`].
-    pub fn release(&mut self, mark: u64) {
-        if self.released.is_none_or(|released| mark > released) {
-            self.released = Some(mark);
+    /// Raises the commit offset to `commit_offset`, a result of [`Self::candidate`].
+    pub fn release(&mut self, commit_offset: u64) {
+        if self
+            .released
+            .is_none_or(|released| commit_offset > released)
+        {
+            self.released = Some(commit_offset);
         }
     }
 }
@@ -85,8 +88,8 @@ impl QuorumMark {
 mod tests {
     use super::*;
 
-    fn candidate(mark: &mut QuorumMark, leader: u64, answered: &[u64]) -> Option<u64> {
-        mark.candidate(leader, answered.iter().copied())
+    fn candidate(commit_offset: &mut CommitOffset, leader: u64, answered: &[u64]) -> Option<u64> {
+        commit_offset.candidate(leader, answered.iter().copied())
     }
 
     /// Checks `candidate` against the definition of the commit offset, for up to five replicas at all offsets 0 to 4.
@@ -101,8 +104,8 @@ mod tests {
                     .filter(|digit| *digit < 5)
                     .collect();
                 for leader in 0..=4 {
-                    let mut mark = QuorumMark::new(members, 0);
-                    let got = candidate(&mut mark, leader, &positions);
+                    let mut commit_offset = CommitOffset::new(members, 0);
+                    let got = candidate(&mut commit_offset, leader, &positions);
                     let holds = |m: u64| {
                         leader >= m
                             && 1 + positions.iter().filter(|p| **p >= m).count() > members / 2
@@ -116,37 +119,37 @@ mod tests {
 
     #[test]
     fn the_commit_offset_never_moves_back_and_stays_below_the_leaders_tail() {
-        let mut mark = QuorumMark::new(3, 0);
-        assert_eq!(mark.get(), None);
-        assert_eq!(candidate(&mut mark, 10, &[]), None, "one of three");
-        assert_eq!(candidate(&mut mark, 10, &[7]), Some(7));
-        mark.release(7);
-        assert_eq!(candidate(&mut mark, 10, &[5]), None);
-        mark.release(5);
-        assert_eq!(mark.get(), Some(7));
-        assert_eq!(candidate(&mut mark, 10, &[40, 40]), Some(10));
+        let mut commit_offset = CommitOffset::new(3, 0);
+        assert_eq!(commit_offset.get(), None);
+        assert_eq!(candidate(&mut commit_offset, 10, &[]), None, "one of three");
+        assert_eq!(candidate(&mut commit_offset, 10, &[7]), Some(7));
+        commit_offset.release(7);
+        assert_eq!(candidate(&mut commit_offset, 10, &[5]), None);
+        commit_offset.release(5);
+        assert_eq!(commit_offset.get(), Some(7));
+        assert_eq!(candidate(&mut commit_offset, 10, &[40, 40]), Some(10));
     }
 
     #[test]
     fn a_slow_or_dead_member_delays_nothing() {
-        let mut mark = QuorumMark::new(3, 0);
-        assert_eq!(candidate(&mut mark, 100, &[100]), Some(100));
-        assert_eq!(candidate(&mut mark, 100, &[3, 100]), Some(100));
+        let mut commit_offset = CommitOffset::new(3, 0);
+        assert_eq!(candidate(&mut commit_offset, 100, &[100]), Some(100));
+        assert_eq!(candidate(&mut commit_offset, 100, &[3, 100]), Some(100));
     }
 
     #[test]
     fn inherited_records_are_committed_only_with_one_of_this_leader() {
-        let mut mark = QuorumMark::new(3, 10);
-        assert_eq!(candidate(&mut mark, 10, &[10, 10]), None);
-        assert_eq!(candidate(&mut mark, 12, &[10, 10]), None);
-        assert_eq!(candidate(&mut mark, 12, &[11]), Some(11));
-        let mut fresh = QuorumMark::new(3, 0);
+        let mut commit_offset = CommitOffset::new(3, 10);
+        assert_eq!(candidate(&mut commit_offset, 10, &[10, 10]), None);
+        assert_eq!(candidate(&mut commit_offset, 12, &[10, 10]), None);
+        assert_eq!(candidate(&mut commit_offset, 12, &[11]), Some(11));
+        let mut fresh = CommitOffset::new(3, 0);
         assert_eq!(candidate(&mut fresh, 0, &[0]), Some(0));
     }
 
     #[test]
     fn one_replica_alone_is_its_own_majority() {
-        let mut mark = QuorumMark::new(1, 0);
-        assert_eq!(candidate(&mut mark, 4, &[]), Some(4));
+        let mut commit_offset = CommitOffset::new(1, 0);
+        assert_eq!(candidate(&mut commit_offset, 4, &[]), Some(4));
     }
 }

@@ -21,11 +21,11 @@ use crate::MonoTime;
 
 /// The id of a request to a follower. Ids ascend within one cursor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
-pub struct AskId(pub u64);
+pub struct RequestId(pub u64);
 
 /// A request to a follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Ask {
+pub enum Request {
     /// An empty batch at this offset, which finds out how far the follower's log matches.
     Probe { at: Offset },
     /// The driver reads the leader's records from `from` on, calls `on_fetched`, and sends them to the follower.
@@ -47,12 +47,12 @@ pub enum Ask {
 
 /// A request for the driver to carry out, with its id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Asked {
-    pub id: AskId,
-    pub ask: Ask,
+pub struct NumberedRequest {
+    pub id: RequestId,
+    pub request: Request,
 }
 
-/// The result of reading the leader's log for an [`Ask::Fetch`].
+/// The result of reading the leader's log for an [`Request::Fetch`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fetched {
     /// At least one record, from the requested offset up to `end`.
@@ -196,9 +196,9 @@ pub struct Cursor {
     /// The follower rejects empty batches, so it cannot be probed.
     pub(super) probe_refused: bool,
     pub(super) must_offer: bool,
-    pub(super) window: VecDeque<(AskId, Sent)>,
+    pub(super) window: VecDeque<(RequestId, Sent)>,
     pub(super) window_bytes: u64,
-    pub(super) fetching: Option<(AskId, u64)>,
+    pub(super) fetching: Option<(RequestId, u64)>,
     pub(super) next_id: u64,
     pub(super) pause: Option<Pause>,
     pub(super) halt: Option<Halt>,
@@ -425,23 +425,28 @@ impl Cursor {
     }
 
     /// Turns the result of [`Self::want`] into a request and records it as in flight.
-    pub(super) fn ask(&mut self, want: Want, log: &LogView, limits: &ShipLimits) -> Option<Asked> {
+    pub(super) fn ask(
+        &mut self,
+        want: Want,
+        log: &LogView,
+        limits: &ShipLimits,
+    ) -> Option<NumberedRequest> {
         self.shipped = self.shipped.max(log.base);
         let trims = self.exchange.is_understood();
-        let (ask, sent) = match want {
+        let (request, sent) = match want {
             Want::Nothing => return None,
-            Want::Status { confirm } => (Ask::Status { confirm }, Sent::Status { confirm }),
-            Want::Probe { at } => (Ask::Probe { at: Offset(at) }, Sent::Probe { at }),
+            Want::Status { confirm } => (Request::Status { confirm }, Sent::Status { confirm }),
+            Want::Probe { at } => (Request::Probe { at: Offset(at) }, Sent::Probe { at }),
             Want::Truncation { at } => {
-                self.exchange.surplus = Surplus::Truncating(AskId(self.next_id));
-                (Ask::Probe { at: Offset(at) }, Sent::Probe { at })
+                self.exchange.surplus = Surplus::Truncating(RequestId(self.next_id));
+                (Request::Probe { at: Offset(at) }, Sent::Probe { at })
             }
             Want::Fetch { from } => {
                 let id = self.take_id();
                 self.next = from;
                 self.fetching = Some((id, from));
                 self.rebuild_tail = self.holds_slot.then_some(log.synced);
-                let ask = Ask::Fetch {
+                let request = Request::Fetch {
                     from: Offset(from),
                     max_bytes: limits.batch_bytes,
                     max_records: match self.exchange.compare_at.filter(|_| !self.is_started) {
@@ -449,15 +454,15 @@ impl Cursor {
                         None => limits.batch_records,
                     },
                 };
-                return Some(Asked { id, ask });
+                return Some(NumberedRequest { id, request });
             }
             Want::Bootstrap => {
                 self.must_offer = true;
                 self.told_base = log.base;
                 let base = Offset(log.base);
                 match trims && !std::mem::take(&mut self.exchange.trim_refused) {
-                    true => (Ask::Trim { base }, Sent::Trim),
-                    false => (Ask::Bootstrap { base }, Sent::Bootstrap),
+                    true => (Request::Trim { base }, Sent::Trim),
+                    false => (Request::Bootstrap { base }, Sent::Bootstrap),
                 }
             }
             Want::Base => {
@@ -466,15 +471,15 @@ impl Cursor {
                 let base = Offset(log.base);
                 // A follower that does not support `Trim` gets a bootstrap instead. If it runs version 0.1.0, that
                 // makes it trim; otherwise it refuses the bootstrap, which is harmless.
-                let ask = match trims {
-                    true => Ask::Trim { base },
-                    false => Ask::Bootstrap { base },
+                let request = match trims {
+                    true => Request::Trim { base },
+                    false => Request::Bootstrap { base },
                 };
-                (ask, Sent::Base { base: log.base })
+                (request, Sent::Base { base: log.base })
             }
             Want::Release { base } => {
                 (self.told_base, self.exchange.owed_base) = (base, None);
-                (Ask::Trim { base: Offset(base) }, Sent::Base { base })
+                (Request::Trim { base: Offset(base) }, Sent::Base { base })
             }
             Want::Rebuild => {
                 if let Some(halt) = &mut self.halt {
@@ -483,19 +488,19 @@ impl Cursor {
                 self.discard();
                 self.told_base = log.base;
                 let base = Offset(log.base);
-                (Ask::Rebuild { base }, Sent::Rebuild)
+                (Request::Rebuild { base }, Sent::Rebuild)
             }
         };
         let id = self.take_id();
         self.window.push_back((id, sent));
-        Some(Asked { id, ask })
+        Some(NumberedRequest { id, request })
     }
 
     /// Completes a fetch. Returns true if the records are to be sent now as request `id`, after everything sent
     /// before.
     pub fn on_fetched(
         &mut self,
-        id: AskId,
+        id: RequestId,
         fetched: Fetched,
         limits: &ShipLimits,
         now: MonoTime,
@@ -536,7 +541,7 @@ impl Cursor {
     }
 
     #[inline]
-    pub(super) fn on_records_sent(&mut self, id: AskId, records: Range<u64>, bytes: u64) {
+    pub(super) fn on_records_sent(&mut self, id: RequestId, records: Range<u64>, bytes: u64) {
         self.next = records.end;
         self.shipped = self.shipped.max(records.end);
         self.window_bytes += bytes;
@@ -549,7 +554,7 @@ impl Cursor {
     }
 
     /// Whether fetch `id` is in progress and has not been abandoned.
-    pub(super) fn awaits(&self, id: AskId) -> bool {
+    pub(super) fn awaits(&self, id: RequestId) -> bool {
         self.fetching.is_some_and(|(awaited, _)| awaited == id)
     }
 
@@ -630,14 +635,14 @@ impl Cursor {
     }
 
     #[inline]
-    pub(super) fn take_id(&mut self) -> AskId {
-        let id = AskId(self.next_id);
+    pub(super) fn take_id(&mut self) -> RequestId {
+        let id = RequestId(self.next_id);
         self.next_id += 1;
         id
     }
 
     /// Abandons the requests sent after `id`. The answers to earlier ones still count.
-    pub(super) fn discard_after(&mut self, id: AskId) {
+    pub(super) fn discard_after(&mut self, id: RequestId) {
         while self.window.back().is_some_and(|(later, _)| *later > id) {
             if let Some((_, Sent::Records { bytes, .. })) = self.window.pop_back() {
                 self.window_bytes -= bytes;

@@ -2,8 +2,8 @@
 //! a shard accepts writes.
 //!
 //! There is one [`ShardLeader`] for each shard and generation. It holds a [`Cursor`] for each follower and log, the
-//! commit offset ([`QuorumMark`]), and the [`Opening`], which fences followers before the first write. The driver pulls
-//! the next request for a follower ([`ShardLeader::next_ask`]), reads the records, sends them on that follower's
+//! commit offset ([`CommitOffset`]), and the [`Opening`], which fences followers before the first write. The driver pulls
+//! the next request for a follower ([`ShardLeader::next_request`]), reads the records, sends them on that follower's
 //! ordered stream, and reports every answer. Requests are produced only when the driver has room to send, so they never
 //! queue here.
 //!
@@ -39,12 +39,14 @@ mod waits;
 mod tests;
 
 pub use answers::Answered;
-pub use commit_offset::QuorumMark;
-pub use cursor::{Ask, AskId, Asked, Cursor, CursorPhase, Fetched, LogView, PauseCause};
+pub use commit_offset::CommitOffset;
+pub use cursor::{
+    Cursor, CursorPhase, Fetched, LogView, NumberedRequest, PauseCause, Request, RequestId,
+};
 pub use halt::HaltReason;
 pub use limits::ShipLimits;
 pub use opening::{LeadRefusal, LogStart, Opening, OpeningPhase, OwnRun};
-pub use readers::{HeldBackBy, Readable, ShownMark};
+pub use readers::{HeldBackBy, Readable, ShownCommit};
 pub use shard::{
     FollowerFacts, FollowerIdx, HaltedReplica, InSyncSpec, RebuildSlots, ShardEvent, ShardLeader,
     ShardSpec, Stuck, takeover_wait,

@@ -5,13 +5,15 @@
 /// The highest commit offset that this broker has shown to a shard's readers, over consecutive generations that
 /// it led. A new generation starts without a commit offset, but what was committed before stays readable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct ShownMark(Option<u64>);
+pub struct ShownCommit(Option<u64>);
 
-impl ShownMark {
+impl ShownCommit {
     /// Takes the leader's new commit offset and returns the highest so far, which readers see. A new generation's first
     /// commit offsets may be lower than the previous generation's.
-    pub fn raise(&mut self, mark: u64) -> u64 {
-        let shown = self.0.map_or(mark, |shown| shown.max(mark));
+    pub fn raise(&mut self, commit_offset: u64) -> u64 {
+        let shown = self
+            .0
+            .map_or(commit_offset, |shown| shown.max(commit_offset));
         self.0 = Some(shown);
         shown
     }
@@ -28,7 +30,7 @@ pub enum HeldBackBy {
     /// Records must be durable on this broker.
     Durability,
     /// Records must be durable on this broker and committed.
-    Mark(ShownMark),
+    Mark(ShownCommit),
 }
 
 /// How far a log may be read.
@@ -37,7 +39,7 @@ pub enum Readable {
     /// Records below this offset may be read.
     Below(u64),
     /// No commit offset is known since this broker became the leader.
-    NoMark,
+    NoCommitOffset,
 }
 
 impl Readable {
@@ -46,8 +48,8 @@ impl Readable {
         match held_back {
             HeldBackBy::Durability => Self::Below(durable_tail),
             HeldBackBy::Mark(shown) => match shown.get() {
-                Some(mark) => Self::Below(mark.min(durable_tail)),
-                None => Self::NoMark,
+                Some(commit_offset) => Self::Below(commit_offset.min(durable_tail)),
+                None => Self::NoCommitOffset,
             },
         }
     }
@@ -56,7 +58,7 @@ impl Readable {
     pub fn end(self) -> u64 {
         match self {
             Self::Below(end) => end,
-            Self::NoMark => 0,
+            Self::NoCommitOffset => 0,
         }
     }
 }
@@ -66,9 +68,9 @@ mod tests {
     use super::*;
 
     fn marked(marks: &[u64]) -> HeldBackBy {
-        let mut shown = ShownMark::default();
-        for mark in marks {
-            shown.raise(*mark);
+        let mut shown = ShownCommit::default();
+        for commit_offset in marks {
+            shown.raise(*commit_offset);
         }
         HeldBackBy::Mark(shown)
     }
@@ -82,7 +84,7 @@ mod tests {
     fn readers_see_nothing_at_or_past_the_commit_offset() {
         assert_eq!(Readable::of(marked(&[5]), 7), Readable::Below(5));
         assert_eq!(Readable::of(marked(&[9]), 7), Readable::Below(7));
-        assert_eq!(Readable::of(marked(&[]), 7), Readable::NoMark);
+        assert_eq!(Readable::of(marked(&[]), 7), Readable::NoCommitOffset);
         assert_eq!(Readable::of(marked(&[]), 7).end(), 0);
     }
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::answers::{Answered, Context};
-use super::cursor::{AskId, Cursor, Sent, Want};
+use super::cursor::{Cursor, RequestId, Sent, Want};
 use super::halt::HaltReason;
 use crate::MonoTime;
 use crate::outcome::PeerCode;
@@ -32,7 +32,7 @@ pub(super) enum Surplus {
     #[default]
     AsReported,
     /// This probe tells the follower to truncate them.
-    Truncating(AskId),
+    Truncating(RequestId),
     /// The follower has truncated them, or runs a release that does so only when they are overwritten.
     Truncated,
 }
@@ -206,7 +206,7 @@ impl Cursor {
     /// [`Self::on_answer`].
     pub(super) fn on_exchange(
         &mut self,
-        id: AskId,
+        id: RequestId,
         sent: Sent,
         answer: Answered,
         cx: &mut Context<'_>,

@@ -39,9 +39,9 @@ impl<W> QuorumWaits<W> {
         self.waiting.push_back(Wait { end, deadline, who });
     }
 
-    /// The next write that ends at or below the commit offset `mark`.
-    pub fn pop_released(&mut self, mark: u64) -> Option<W> {
-        self.pop_if(|wait| wait.end <= mark)
+    /// The next write that ends at or below the commit offset `commit_offset`.
+    pub fn pop_released(&mut self, commit_offset: u64) -> Option<W> {
+        self.pop_if(|wait| wait.end <= commit_offset)
     }
 
     /// The next write whose deadline has passed.

@@ -72,7 +72,7 @@ impl Follower {
                 base_offset: replica.log.map_or(state.base, |log| storage.base(log)),
                 next_offset: state.tail,
                 durable_offset: state.durable_tail,
-                matched_offset: state.match_mark,
+                matched_offset: state.match_offset,
                 ..ShardSnapshot::default()
             }
         })

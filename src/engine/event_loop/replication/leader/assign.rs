@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use felix_uring_catalog::{Consistency, RouteTable};
 use felix_uring_machines::replication::leader::{
-    HaltReason, LogStart, OpeningPhase, ShardLeader, ShardSpec, ShownMark, takeover_wait,
+    HaltReason, LogStart, OpeningPhase, ShardLeader, ShardSpec, ShownCommit, takeover_wait,
 };
 use felix_uring_machines::replication::types::{log_word, logs_of};
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
@@ -141,7 +141,7 @@ impl Leader {
             epoch: 0,
             waits: Default::default(),
             held: Default::default(),
-            shown: ShownMark::default(),
+            shown: ShownCommit::default(),
             reported_tails: Default::default(),
             alarm: Alarm::default(),
             awaits_linger_timer: false,

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use felix_uring_catalog::etcd::shard::min_in_sync;
 use felix_uring_machines::MonoTime;
 use felix_uring_machines::replication::leader::{
-    HeldBackBy, OpeningPhase, QuorumWaits, Readable, ShownMark,
+    HeldBackBy, OpeningPhase, QuorumWaits, Readable, ShownCommit,
 };
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use felix_uring_protocol::wire::internal::ReplicaLog;
@@ -248,7 +248,7 @@ impl<H: Host> Leading<'_, H> {
         };
         let at = led.logs.iter().position(|(_, held)| *held == log);
         let machine = led.machine.as_ref().zip(at);
-        let committed = machine.and_then(|(machine, at)| machine.commit_offset(at));
+        let committed = machine.and_then(|(machine, at)| machine.commit_offset_of(at));
         committed.unwrap_or(0)
     }
 
@@ -291,9 +291,9 @@ impl LedShard {
     fn reached(&mut self, queue: usize) -> Option<u64> {
         let machine = self.machine.as_mut()?;
         match queue {
-            CONDITIONAL_WRITES if !machine.may_go_on_alone() => machine.commit_offset(0),
+            CONDITIONAL_WRITES if !machine.may_go_on_alone() => machine.commit_offset_of(0),
             CONDITIONAL_WRITES | CONDITIONAL_READS => Some(machine.promise()),
-            at => machine.commit_offset(at),
+            at => machine.commit_offset_of(at),
         }
     }
 
@@ -387,7 +387,9 @@ impl Leader {
         let held_back = match self.quorum_shard(log) {
             Some(led) => HeldBackBy::Mark(led.shown),
             // A replica this broker may not lead with has no commit offset.
-            None if self.has_quorum_shards && is_quorum() => HeldBackBy::Mark(ShownMark::default()),
+            None if self.has_quorum_shards && is_quorum() => {
+                HeldBackBy::Mark(ShownCommit::default())
+            }
             None => HeldBackBy::Durability,
         };
         Readable::of(held_back, cx.storage.durable_tail(log))

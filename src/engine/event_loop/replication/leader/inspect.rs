@@ -62,7 +62,9 @@ impl Leader {
         (view.role, view.phase) = ("leader".into(), phase.into());
         (view.serving, view.reason) = (reason.is_none(), reason.map(Into::into));
         view.generation = Some(route.generation.0);
-        view.committed = machine.filter(|it| it.is_quorum()).and_then(|it| it.mark());
+        view.committed = machine
+            .filter(|it| it.is_quorum())
+            .and_then(|it| it.commit_offset());
         view.replicas = led
             .map(|led| led.replicas(view.tail.unwrap_or(0)))
             .unwrap_or_default();

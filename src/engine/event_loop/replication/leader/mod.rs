@@ -41,7 +41,7 @@ use felix_uring_catalog::{NameMap, NameSet, ShardRoute};
 use felix_uring_machines::MonoTime;
 use felix_uring_machines::ownership::{Owner, Serving, ShardView};
 use felix_uring_machines::replication::leader::{
-    Dispute, FollowerIdx, OpeningPhase, QuorumWaits, ShardEvent, ShardLeader, ShownMark, Speeds,
+    Dispute, FollowerIdx, OpeningPhase, QuorumWaits, ShardEvent, ShardLeader, ShownCommit, Speeds,
 };
 use felix_uring_machines::replication::types::is_main;
 use felix_uring_machines::shares::Tenant;
@@ -136,7 +136,7 @@ struct LedShard {
     /// Until then nothing is sent to a joining replica that is being filled.
     paced_until: MonoTime,
     /// The commit offset readers have seen; it outlives a generation under this leader.
-    shown: ShownMark,
+    shown: ShownCommit,
     /// The durable tails at the last report, which a follower that keeps up holds at the next.
     reported_tails: [std::cell::Cell<Option<u64>>; 3],
     alarm: Alarm,
@@ -377,7 +377,9 @@ impl Leader {
                     self.changes.0 += 1;
                     self.openings += 1;
                 }
-                ShardEvent::Marked { mark: commit } => {
+                ShardEvent::Committed {
+                    commit_offset: commit,
+                } => {
                     let (log, shown) = (led.main_log(), led.shown.raise(commit));
                     cx.storage.note_commit(log, commit);
                     if led.assignment.is_quorum {

@@ -72,7 +72,7 @@ impl LedShard {
             let progress = Progress {
                 generation: self.assignment.generation,
                 durable: cx.storage.durable_tail(self.main_log()),
-                committed: machine.mark(),
+                committed: machine.commit_offset(),
             };
             all.progress.push((Arc::clone(&self.shard), progress));
         }
@@ -187,7 +187,7 @@ impl LedShard {
             ShardEvent::Superseded if self.dispute().is_none() => {
                 tracing::warn!(%shard, %generation, "a newer generation of the shard exists: nothing more is taken, sent or acknowledged at this one");
             }
-            ShardEvent::Record { .. } | ShardEvent::Marked { .. } | ShardEvent::Superseded => {}
+            ShardEvent::Record { .. } | ShardEvent::Committed { .. } | ShardEvent::Superseded => {}
         }
     }
 }
@@ -248,9 +248,9 @@ impl Leader {
         let led = self.find(shard)?;
         Some(match &led.machine {
             Some(machine) if machine.dispute().is_some() || machine.violation().is_some() => {
-                (machine.mark(), "halted")
+                (machine.commit_offset(), "halted")
             }
-            Some(machine) => (machine.mark(), machine.opening().name()),
+            Some(machine) => (machine.commit_offset(), machine.opening().name()),
             None => (None, "settling"),
         })
     }

@@ -9,7 +9,7 @@ use felix_uring_catalog::NameMap;
 use felix_uring_machines::MonoTime;
 use felix_uring_machines::admission::MIN_WINDOW_DIVISOR;
 use felix_uring_machines::replication::ReplicateBody;
-use felix_uring_machines::replication::leader::{Ask, AskId, Fetched, FollowerIdx};
+use felix_uring_machines::replication::leader::{Fetched, FollowerIdx, Request, RequestId};
 use felix_uring_machines::shares::{Cap, Tenant};
 use felix_uring_machines::stream::marks_of;
 use felix_uring_machines::window::{Start, Window};
@@ -105,7 +105,7 @@ pub(super) struct Origin {
     pub epoch: u64,
     pub follower: FollowerIdx,
     pub log: ReplicaLog,
-    pub id: AskId,
+    pub id: RequestId,
     pub broker: usize,
     /// On the clock of leases.
     pub asked_at: MonoTime,
@@ -272,7 +272,8 @@ impl Leader {
             .machine
             .as_mut()
             .filter(|it| !(is_paced && it.is_filling(follower)));
-        let next = machine.and_then(|it| it.next_ask(follower, cx.mono, &*cx.settings.rebuilds));
+        let next =
+            machine.and_then(|it| it.next_request(follower, cx.mono, &*cx.settings.rebuilds));
         let Some((log, next)) = next else {
             led.arm_timer(cx, id);
             if led
@@ -295,7 +296,7 @@ impl Leader {
             asked_at: cx.lease_time(),
             start: self.shipping.brokers[broker].window(cx).start(cx.mono),
         };
-        let request = self.prepare(cx, origin, next.ask);
+        let request = self.prepare(cx, origin, next.request);
         if let Some(led) = self.shards.get_mut(id) {
             if led
                 .machine
@@ -318,10 +319,10 @@ impl Leader {
         &mut self,
         cx: &mut Context<H>,
         origin: Origin,
-        wanted: Ask,
+        wanted: Request,
     ) -> Option<Prepared> {
         let body = match wanted {
-            Ask::Fetch {
+            Request::Fetch {
                 from,
                 max_bytes,
                 max_records,
@@ -337,17 +338,17 @@ impl Leader {
                 };
                 return self.fetch(cx, fetch);
             }
-            Ask::Probe { at } => {
+            Request::Probe { at } => {
                 let takes_marks = self
                     .machine(origin.led, origin.epoch)?
                     .takes_marks(origin.follower, origin.log);
                 let marks = takes_marks.then(|| marks_of(&ReadBatch::default()));
                 ReplicateBody::records(at.0, Payloads::empty().with_marks(marks))
             }
-            Ask::Bootstrap { base: at } => ReplicateBody::Bootstrap { base_offset: at.0 },
-            Ask::Rebuild { base: at } => ReplicateBody::Rebuild { base_offset: at.0 },
-            Ask::Trim { base: at } => ReplicateBody::Trim { base_offset: at.0 },
-            Ask::Status { confirm } => ReplicateBody::Status { confirm },
+            Request::Bootstrap { base: at } => ReplicateBody::Bootstrap { base_offset: at.0 },
+            Request::Rebuild { base: at } => ReplicateBody::Rebuild { base_offset: at.0 },
+            Request::Trim { base: at } => ReplicateBody::Trim { base_offset: at.0 },
+            Request::Status { confirm } => ReplicateBody::Status { confirm },
         };
         self.send(origin, body)
     }

@@ -246,7 +246,7 @@ fn records_that_are_about_to_be_discarded_do_not_count_as_matched() {
             assert_eq!(f.machine.matched_in_storage(Generation(2)), Some(1));
             f.syncs_at_once = false;
             f.send_from("b", 2, request.clone());
-            assert_eq!(f.machine.state().match_mark, Some(30));
+            assert_eq!(f.machine.state().match_offset, Some(30));
             assert_eq!(f.machine.matched_in_storage(Generation(2)), None);
             match failure {
                 Some(error) => f.fail_all(error),

@@ -64,7 +64,7 @@ const EVENTS: [fn(&mut Replica); 20] = [
             .machine
             .matched
             .iter_mut()
-            .for_each(|matched| matched.mark = Some(0))
+            .for_each(|matched| matched.match_offset = Some(0))
     },
     |follower| {
         follower

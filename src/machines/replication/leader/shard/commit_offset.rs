@@ -9,41 +9,44 @@ impl ShardLeader {
     fn candidate(&mut self) -> Option<u64> {
         let main = self.logs.first()?;
         let answered = main.cursors.iter().filter_map(Cursor::counted);
-        self.mark.candidate(main.synced, answered)
+        self.commit_offset.candidate(main.synced, answered)
     }
 
-    pub(super) fn advance_mark(&mut self) {
+    pub(super) fn advance_commit_offset(&mut self) {
         let is_leading = self.opening.is_leading();
         if !is_leading || self.in_sync.is_some() {
             return;
         }
-        if self.mark.awaits_own_record() && self.is_inheritance_safe() {
-            self.mark.admit_inherited();
+        if self.commit_offset.awaits_own_record() && self.is_inheritance_safe() {
+            self.commit_offset.admit_inherited();
         }
         if let Some(candidate) = self.candidate() {
             self.release(candidate);
         }
     }
 
-    pub(super) fn release(&mut self, mark: u64) {
-        self.release_on(mark, self.mark.majority() - 1);
+    pub(super) fn release(&mut self, commit_offset: u64) {
+        self.release_on(commit_offset, self.commit_offset.majority() - 1);
     }
 
-    /// Raises the commit offset to `mark`, for which a majority needs that many `followers`.
-    pub(super) fn release_on(&mut self, mark: u64, followers: usize) {
-        if self.opening.phase() != OpeningPhase::Fenced && self.mark.get() < Some(mark) {
-            if !self.passes(self.check_commit(mark, followers)) {
+    /// Raises the commit offset to `commit_offset`, for which a majority needs that many `followers`.
+    pub(super) fn release_on(&mut self, commit_offset: u64, followers: usize) {
+        if self.opening.phase() != OpeningPhase::Fenced
+            && self.commit_offset.get() < Some(commit_offset)
+        {
+            if !self.passes(self.check_commit(commit_offset, followers)) {
                 return;
             }
-            self.mark.release(mark);
-            self.events.push_back(ShardEvent::Marked { mark });
+            self.commit_offset.release(commit_offset);
+            self.events
+                .push_back(ShardEvent::Committed { commit_offset });
         }
     }
 
     pub(super) fn after_opening_step(&mut self, before: OpeningPhase) {
         if before != OpeningPhase::Open && self.opening.is_open() {
             self.events.push_back(ShardEvent::Opened);
-            self.advance_mark();
+            self.advance_commit_offset();
             self.advance_counters();
         }
     }

@@ -146,7 +146,10 @@ impl ShardLeader {
                 .extend(held.filter(|_| self.has_generation(place)));
         }
         quorum.scratch.sort_unstable_by(|a, b| b.cmp(a));
-        let held_by_majority = quorum.scratch.get(self.mark.majority() - 1).copied();
+        let held_by_majority = quorum
+            .scratch
+            .get(self.commit_offset.majority() - 1)
+            .copied();
         quorum.committed = quorum.committed.max(held_by_majority).max(held_by_all);
         self.counter_quorum = Some(quorum);
     }

@@ -105,7 +105,7 @@ mod tests {
             leader.release(commit);
             assert!(leader.violation().unwrap().0.starts_with(code));
             assert_eq!(leader.events, [ShardEvent::Superseded]);
-            assert_eq!(leader.mark(), None);
+            assert_eq!(leader.commit_offset(), None);
             assert!(!leader.wants(FollowerIdx(0), MonoTime::ZERO));
         }
     }

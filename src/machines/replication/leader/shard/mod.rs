@@ -19,8 +19,8 @@ use std::collections::VecDeque;
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
 use super::answers::{Answered, Context, Effects, RebuildStep};
-use super::commit_offset::QuorumMark;
-use super::cursor::{AskId, Asked, Cursor, Fetched, Want};
+use super::commit_offset::CommitOffset;
+use super::cursor::{Cursor, Fetched, NumberedRequest, RequestId, Want};
 use super::halt::HaltReason;
 use super::opening::{LeadRefusal, LogStart, Opening, OpeningPhase};
 use super::verify::{Dispute, OwnLog};
@@ -57,7 +57,7 @@ pub struct ShardLeader {
     spec: ShardSpec,
     logs: streaming::Logs,
     opening: Opening,
-    mark: QuorumMark,
+    commit_offset: CommitOffset,
     /// The offset at which this generation begins in the main log.
     floor: u64,
     committed: u64,
@@ -124,7 +124,7 @@ impl ShardLeader {
         let followers = spec.followers.len();
         let mut leader = Self {
             opening: Opening::new(followers, events.len()),
-            mark: QuorumMark::new(followers + 1, run_start),
+            commit_offset: CommitOffset::new(followers + 1, run_start),
             floor,
             // Count the base as committed, since only committed records are trimmed. Otherwise a follower's bootstrap
             // would wait for the commit offset to reach the base, and the commit offset would wait for that follower.
@@ -176,13 +176,13 @@ impl ShardLeader {
         }
         (shipped.base, shipped.synced) = (base, synced);
         if at == 0 {
-            self.advance_mark();
+            self.advance_commit_offset();
             self.note_idle_companions();
         }
         self.advance_counters();
     }
 
-    /// Whether [`Self::next_ask`] may have a request for that follower.
+    /// Whether [`Self::next_request`] may have a request for that follower.
     #[inline]
     pub fn wants(&self, follower: FollowerIdx, now: MonoTime) -> bool {
         self.find_want(follower, now).is_some()
@@ -191,12 +191,12 @@ impl ShardLeader {
     /// The next request for that follower. The driver reads any records that it needs and calls [`Self::on_fetched`],
     /// then sends it and calls [`Self::on_answer`]. All requests to one follower must travel on one ordered stream, in
     /// the order in which they were returned and their records read.
-    pub fn next_ask(
+    pub fn next_request(
         &mut self,
         follower: FollowerIdx,
         now: MonoTime,
         slots: &dyn RebuildSlots,
-    ) -> Option<(ReplicaLog, Asked)> {
+    ) -> Option<(ReplicaLog, NumberedRequest)> {
         let (at, want) = self.find_want(follower, now)?;
         if !self.passes(self.check_request(at, follower, want)) {
             return None;
@@ -263,7 +263,7 @@ impl ShardLeader {
             .zip(body.batch())
             .and_then(|(cursor, (first, _, payloads))| {
                 let end = first + payloads.len() as u64;
-                cursor.exchange.take_commit(self.mark.get()?, end)
+                cursor.exchange.take_commit(self.commit_offset.get()?, end)
             });
         body.with_commit(commit)
     }
@@ -281,13 +281,13 @@ impl ShardLeader {
         cursors.any(|cursor| cursor.exchange.lacks_marks())
     }
 
-    /// Reports the result of reading the leader's log for an [`Ask::Fetch`](super::Ask::Fetch). Returns true if the
+    /// Reports the result of reading the leader's log for an [`Request::Fetch`](super::Request::Fetch). Returns true if the
     /// records are to be sent now, as request `id`.
     pub fn on_fetched(
         &mut self,
         follower: FollowerIdx,
         log: ReplicaLog,
-        id: AskId,
+        id: RequestId,
         fetched: Fetched,
         now: MonoTime,
     ) -> bool {
@@ -312,7 +312,7 @@ impl ShardLeader {
         &mut self,
         follower: FollowerIdx,
         log: ReplicaLog,
-        id: AskId,
+        id: RequestId,
         answer: Answered,
         now: MonoTime,
         slots: &dyn RebuildSlots,
@@ -332,7 +332,7 @@ impl ShardLeader {
         &mut self,
         follower: FollowerIdx,
         log: ReplicaLog,
-        id: AskId,
+        id: RequestId,
         answer: Answered,
         now: MonoTime,
         slots: &dyn RebuildSlots,
@@ -419,7 +419,7 @@ impl ShardLeader {
                 self.after_opening_step(before);
             }
             if effects.moved {
-                self.advance_mark();
+                self.advance_commit_offset();
             }
         }
     }
@@ -511,7 +511,7 @@ impl ShardLeader {
             .for_each(Cursor::on_peer_up);
         self.ask_again(place);
         // If reconnecting ended the follower's halt, its offset counts again and may raise the commit offset.
-        self.advance_mark();
+        self.advance_commit_offset();
         self.advance_counters();
     }
 
@@ -525,7 +525,7 @@ impl ShardLeader {
                 cursor.look_again();
             }
         }
-        self.advance_mark();
+        self.advance_commit_offset();
         self.advance_counters();
     }
 
@@ -567,7 +567,7 @@ impl ShardLeader {
             has_resumed |= cursor.retry_refused(now);
         }
         if has_resumed {
-            self.advance_mark();
+            self.advance_commit_offset();
             self.advance_counters();
         }
         self.verify(now);
@@ -579,7 +579,7 @@ impl std::fmt::Debug for ShardLeader {
         f.debug_struct("ShardLeader")
             .field("generation", &self.spec.generation)
             .field("opening", &self.opening.phase())
-            .field("mark", &self.mark.get())
+            .field("mark", &self.commit_offset.get())
             .finish_non_exhaustive()
     }
 }

@@ -21,7 +21,8 @@ impl ShardLeader {
         LogView {
             base: shipped.base,
             synced: shipped.synced,
-            committed: is_bounded.then(|| self.committed.max(self.mark.get().unwrap_or(0))),
+            committed: is_bounded
+                .then(|| self.committed.max(self.commit_offset.get().unwrap_or(0))),
             // A follower whose base is above this offset may have trimmed records that this leader never had. A leader
             // is chosen for having the most complete main log, so there the bound is this generation's first offset.
             // Its companion logs may lag, so there the bound is its own base.
@@ -60,7 +61,7 @@ impl ShardLeader {
                     let release = self.logs[0].want_release(cursor, self.view(0).committed);
                     want = release.unwrap_or(want);
                 }
-                want = cursor.want_of_open(want, self.floor, self.mark.get().unwrap_or(0));
+                want = cursor.want_of_open(want, self.floor, self.commit_offset.get().unwrap_or(0));
             }
             if want == Want::Nothing {
                 want = self

@@ -184,13 +184,14 @@ impl ShardLeader {
     fn can_spare(&self, place: usize) -> bool {
         let cursors = &self.logs[0].cursors;
         let position = cursors[place].position;
-        let needed = position.min(self.mark.get());
+        let needed = position.min(self.commit_offset.get());
         // `holders` includes this follower, which loses the records, and omits the leader, which keeps them. The two
         // cancel out.
         let holders = cursors.iter().filter(|it| it.counted() >= needed).count();
         let is_empty = cursors[place].exchange.status().map(|it| it.base) == position;
         // Without `quorum` no majority was promised, but a work queue has promised its jobs.
         let needs_no_majority = !self.spec.is_quorum && self.queue_start.is_some();
-        needed.is_some() && (is_empty || needs_no_majority || holders >= self.mark.majority())
+        needed.is_some()
+            && (is_empty || needs_no_majority || holders >= self.commit_offset.majority())
     }
 }

@@ -13,7 +13,7 @@ use felix_uring_protocol::wire::internal::ReplicaLog;
 use super::{FollowerIdx, ShardLeader, ShippedLog};
 use crate::MonoTime;
 use crate::replication::leader::answers::{Answered, Context, Effects};
-use crate::replication::leader::cursor::{AskId, Cursor, Sent, Want};
+use crate::replication::leader::cursor::{Cursor, RequestId, Sent, Want};
 use crate::rewind::Rewind;
 
 /// A shard's logs, the main log first. Whoever borrows a companion log mutably ends the companions' idleness, so no
@@ -117,7 +117,7 @@ impl Cursor {
     /// Takes the answer that the oldest request in flight, a batch, is durable. `None` leaves it to
     /// [`Self::on_answer`]; nothing has changed then.
     #[inline]
-    fn on_batch_stored(&mut self, id: AskId, durable: u64, now: MonoTime) -> Option<()> {
+    fn on_batch_stored(&mut self, id: RequestId, durable: u64, now: MonoTime) -> Option<()> {
         let &(oldest, Sent::Records { end, bytes, .. }) = self.window.front()? else {
             return None;
         };
@@ -179,7 +179,7 @@ impl ShardLeader {
     }
 
     /// The offset from which a streaming follower is sent the rest of the main log now, if those records make one batch
-    /// with marks and without generations. The driver may then call [`Self::on_streamed`] instead of [`Self::next_ask`].
+    /// with marks and without generations. The driver may then call [`Self::on_streamed`] instead of [`Self::next_request`].
     #[doc(hidden)]
     #[inline]
     pub fn streams_from(&self, follower: FollowerIdx) -> Option<u64> {
@@ -206,7 +206,7 @@ impl ShardLeader {
         records: Range<u64>,
         bytes: u64,
         now: MonoTime,
-    ) -> (AskId, Option<u64>) {
+    ) -> (RequestId, Option<u64>) {
         let cursor = &mut self.logs[0].cursors[usize::from(follower.0)];
         cursor.on_time(now);
         let id = cursor.take_id();
@@ -214,7 +214,7 @@ impl ShardLeader {
         let exchange = &mut cursor.exchange;
         exchange.take_marks();
         let commit = self
-            .mark
+            .commit_offset
             .get()
             .and_then(|commit| exchange.take_commit(commit, records.end));
         (id, commit)
@@ -226,7 +226,7 @@ impl ShardLeader {
         &mut self,
         follower: FollowerIdx,
         log: ReplicaLog,
-        id: AskId,
+        id: RequestId,
         durable: u64,
         now: MonoTime,
     ) -> Option<()> {
@@ -237,7 +237,7 @@ impl ShardLeader {
             .filter(|main| is_open && main.log == log)?;
         let cursor = main.cursors.get_mut(usize::from(follower.0))?;
         cursor.on_batch_stored(id, durable, now)?;
-        self.advance_mark();
+        self.advance_commit_offset();
         Some(())
     }
 

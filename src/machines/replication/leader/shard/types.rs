@@ -3,7 +3,7 @@
 use felix_uring_protocol::ids::{Generation, NodeId};
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
-use crate::replication::leader::cursor::{Ask, PauseCause};
+use crate::replication::leader::cursor::{PauseCause, Request};
 use crate::replication::leader::halt::HaltReason;
 use crate::replication::leader::limits::ShipLimits;
 
@@ -40,8 +40,8 @@ pub enum ShardEvent {
     Record { log: ReplicaLog },
     /// The shard accepts writes from now on.
     Opened,
-    /// The commit offset rose to `mark`: writes that end at or below it are on a majority.
-    Marked { mark: u64 },
+    /// The commit offset rose to `commit_offset`: writes that end at or below it are on a majority.
+    Committed { commit_offset: u64 },
     /// A newer generation exists, or a follower has records that this leader lacks, or follows another process with
     /// this leader's node id. The driver must stop accepting and acknowledging writes, and reload the catalog.
     Superseded,
@@ -80,7 +80,7 @@ pub struct HaltedReplica {
     pub reason: HaltReason,
 }
 
-impl Ask {
+impl Request {
     /// Whether this is a bootstrap or a rebuild request.
     pub const fn is_control(self) -> bool {
         matches!(self, Self::Bootstrap { .. } | Self::Rebuild { .. })

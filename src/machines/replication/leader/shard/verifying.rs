@@ -230,7 +230,7 @@ impl ShardLeader {
             .cursors
             .iter()
             .filter(|other| other.counted() >= needed);
-        holds_nothing || 1 + agreeing.count() >= self.mark.majority()
+        holds_nothing || 1 + agreeing.count() >= self.commit_offset.majority()
     }
 
     /// Whether every later leader will hold the records that this one inherited: either every replica holds them, or a
@@ -247,6 +247,7 @@ impl ShardLeader {
             .clone()
             .filter_map(|cursor| cursor.exchange.status());
         let confirmed = statuses.filter(|status| status.generation == Some(self.spec.generation));
-        1 + confirmed.count() >= self.mark.majority() || holders.count() == main.cursors.len()
+        1 + confirmed.count() >= self.commit_offset.majority()
+            || holders.count() == main.cursors.len()
     }
 }

@@ -35,8 +35,8 @@ impl ShardLeader {
     }
 
     /// The commit offset of the main log; `None` until the leader has established one in this generation.
-    pub fn mark(&self) -> Option<u64> {
-        self.mark.get()
+    pub fn commit_offset(&self) -> Option<u64> {
+        self.commit_offset.get()
     }
 
     /// The offset below which every possible next leader holds `log`. Compaction may trim old records
@@ -50,7 +50,7 @@ impl ShardLeader {
             return 0;
         };
         if at == 0 {
-            return self.mark.get().unwrap_or(0);
+            return self.commit_offset.get().unwrap_or(0);
         }
         let shipped = &self.logs[at];
         let shipped_to = shipped.cursors.iter().filter(|c| c.is_shipped_to());

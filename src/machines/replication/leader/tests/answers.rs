@@ -7,15 +7,15 @@ fn ok_moves_the_position_and_the_commit_offset() {
     let mut lead = Lead::caught_up(10);
     lead.append(20);
     let id = lead.send(B, 20);
-    assert_eq!(lead.leader.mark(), Some(10));
+    assert_eq!(lead.leader.commit_offset(), Some(10));
     lead.answer(B, id, ok(20));
     assert_eq!(lead.cursor(B).position(), Some(20));
     assert_eq!(
-        lead.leader.mark(),
+        lead.leader.commit_offset(),
         Some(20),
         "b and the leader are two of three"
     );
-    assert_eq!(lead.events, [ShardEvent::Marked { mark: 20 }]);
+    assert_eq!(lead.events, [ShardEvent::Committed { commit_offset: 20 }]);
     assert_eq!(lead.ask(B), None, "caught up: nothing to ask");
 }
 
@@ -25,7 +25,7 @@ fn ok_above_what_was_shipped_is_no_vote_and_closes_the_shard() {
     lead.append(20);
     let id = lead.send(B, 12);
     lead.answer(B, id, ok(15));
-    assert_eq!(lead.leader.mark(), Some(10));
+    assert_eq!(lead.leader.commit_offset(), Some(10));
     assert!(!lead.leader.is_open());
     assert_eq!((lead.ask(B), lead.ask(C)), (None, None));
 }
@@ -45,7 +45,7 @@ fn ok_below_the_batch_is_asked_again_after_a_wait() {
         assert_eq!(lead.wait(B), Duration::from_millis(wait));
         assert_eq!(lead.ask(B), None);
         lead.pass(Duration::from_millis(wait));
-        assert_eq!(lead.leader.mark(), Some(15));
+        assert_eq!(lead.leader.commit_offset(), Some(15));
     }
     assert_eq!(fetch_from(lead.ask_main(B)), 15);
 }
@@ -58,7 +58,7 @@ fn a_gap_inside_the_log_sets_the_next_offset_and_acknowledges_nothing() {
     lead.answer(B, id, gap(12));
     assert_eq!(fetch_from(lead.ask_main(B)), 12, "in the same pass");
     assert_eq!(lead.cursor(B).position(), Some(10), "not a position");
-    assert_eq!(lead.leader.mark(), Some(10));
+    assert_eq!(lead.leader.commit_offset(), Some(10));
 }
 
 #[test]
@@ -72,7 +72,11 @@ fn gap_below_what_was_answered_takes_the_position_back() {
         Some(4),
         "it lost what it had answered"
     );
-    assert_eq!(lead.leader.mark(), Some(10), "I23: a mark never moves back");
+    assert_eq!(
+        lead.leader.commit_offset(),
+        Some(10),
+        "I23: a mark never moves back"
+    );
 }
 
 #[test]
@@ -83,11 +87,11 @@ fn gap_below_the_base_and_past_the_tail_lead_to_a_bootstrap() {
         lead.answer_probe(B, gap(expected));
         let asked = lead.ask_main(B).unwrap();
         assert_eq!(
-            asked.ask,
-            Ask::Bootstrap { base: Offset(50) },
+            asked.request,
+            Request::Bootstrap { base: Offset(50) },
             "gap {expected}"
         );
-        assert!(asked.ask.is_control());
+        assert!(asked.request.is_control());
         assert_eq!(lead.ask(B), None, "alone in flight");
         lead.answer(B, asked.id, ok(50));
         assert_eq!(fetch_from(lead.ask_main(B)), 50);
@@ -162,7 +166,7 @@ fn fenced_ends_everything_at_this_generation() {
     lead.append(30);
     lead.pass(Duration::from_secs(600));
     assert_eq!(lead.events, [], "no mark, nothing new");
-    assert_eq!(lead.leader.mark(), Some(10));
+    assert_eq!(lead.leader.commit_offset(), Some(10));
     assert_eq!((lead.ask(B), lead.ask(C)), (None, None));
     assert_eq!(lead.leader.next_deadline(), None);
     let halted: Vec<_> = lead.leader.halted().map(|halted| halted.reason).collect();
@@ -244,7 +248,10 @@ fn unauthorized_stops_until_the_view_changes() {
     lead.pass(Duration::from_secs(29));
     assert_eq!(lead.ask(B), None);
     lead.leader.on_view();
-    assert!(matches!(lead.ask_main(B).unwrap().ask, Ask::Probe { .. }));
+    assert!(matches!(
+        lead.ask_main(B).unwrap().request,
+        Request::Probe { .. }
+    ));
 }
 
 #[test]
@@ -267,7 +274,7 @@ fn a_follower_that_has_refused_is_tried_again_every_30_s_and_when_it_reconnects(
             lead.answer_probe(B, ok(10));
             let id = lead.send(B, 20);
             lead.answer(B, id, ok(20));
-            assert_eq!(lead.leader.mark(), Some(20));
+            assert_eq!(lead.leader.commit_offset(), Some(20));
         }
     }
 }
@@ -291,7 +298,7 @@ fn damaged_batches_are_resent_three_times_and_then_halt() {
     lead.answer_probe(B, ok(10));
     let id = lead.send(B, 20);
     lead.answer(B, id, ok(20));
-    assert_eq!(lead.leader.mark(), Some(20));
+    assert_eq!(lead.leader.commit_offset(), Some(20));
 }
 
 #[test]
@@ -322,7 +329,7 @@ fn unsupported_stops_one_log_and_clears_on_the_next_handshake() {
     // follower must not receive a group's position before the dead letters below that position.
     let (next, asked) = lead.ask(B).unwrap();
     assert_eq!(next, ReplicaLog::GroupCursors);
-    assert!(matches!(asked.ask, Ask::Probe { .. }));
+    assert!(matches!(asked.request, Request::Probe { .. }));
     lead.answer_log(B, next, asked.id, ok(0));
     lead.leader.on_log(ReplicaLog::GroupCursors, 0, 3);
     assert_eq!(lead.ask(B), None);
@@ -352,7 +359,7 @@ fn storage_failed_is_asked_again_every_2_s() {
     let id = lead.send(B, 20);
     lead.answer(B, id, ok(20));
     assert_eq!(lead.cursor(B).halted(), None);
-    assert_eq!(lead.leader.mark(), Some(20));
+    assert_eq!(lead.leader.commit_offset(), Some(20));
 }
 
 /// Under random answers, the commit offset never falls or passes what a follower has acknowledged.
@@ -362,8 +369,8 @@ fn any_answers_in_any_order_keep_the_rules() {
         let mut lead = Lead::main(0, 0, 40);
         let mut random = seed;
         let mut draw = |below: u64| crate::backoff::split_mix(&mut random) % below;
-        let mut waiting: Vec<(FollowerIdx, AskId, Ask)> = Vec::new();
-        let (mut tail, mut mark, mut best) = (40, 0, [0u64; 2]);
+        let mut waiting: Vec<(FollowerIdx, RequestId, Request)> = Vec::new();
+        let (mut tail, mut commit_offset, mut best) = (40, 0, [0u64; 2]);
         for _ in 0..300 {
             let follower = FollowerIdx(draw(2) as u16);
             match draw(4) {
@@ -374,7 +381,7 @@ fn any_answers_in_any_order_keep_the_rules() {
                 1 => lead.pass(Duration::from_millis(draw(400_000))),
                 2 => {
                     if let Some(asked) = lead.ask_main(follower) {
-                        if let Ask::Fetch { from, .. } = asked.ask {
+                        if let Request::Fetch { from, .. } = asked.request {
                             assert!(from.0 < tail, "only what is synced is shipped");
                             let end = from.0 + 1 + draw(tail - from.0);
                             let fetched = match draw(8) {
@@ -392,7 +399,7 @@ fn any_answers_in_any_order_keep_the_rules() {
                                 continue;
                             }
                         }
-                        waiting.push((follower, asked.id, asked.ask));
+                        waiting.push((follower, asked.id, asked.request));
                     }
                 }
                 _ if waiting.is_empty() => {}
@@ -419,13 +426,13 @@ fn any_answers_in_any_order_keep_the_rules() {
                     lead.leader.on_peer_up(follower);
                 }
             }
-            let now = lead.leader.mark().unwrap_or(0);
-            assert!(now >= mark && now <= tail, "I23");
+            let now = lead.leader.commit_offset().unwrap_or(0);
+            assert!(now >= commit_offset && now <= tail, "I23");
             assert!(
                 best.iter().any(|best| *best >= now),
                 "I24: somebody answered it"
             );
-            mark = now;
+            commit_offset = now;
             for follower in [B, C] {
                 let cursor = lead.cursor(follower);
                 assert!(cursor.position().is_none_or(|at| at <= tail));

@@ -31,7 +31,7 @@ fn caught_up_cache(tail: u64) -> Lead {
 /// Has the leader ship records up to `end` to `follower`, and feeds it the follower's acknowledgement.
 fn ship(lead: &mut Lead, follower: FollowerIdx, end: u64) {
     let (log, asked) = lead.ask(follower).expect("records to ship");
-    assert!(matches!(asked.ask, Ask::Fetch { .. }), "{asked:?}");
+    assert!(matches!(asked.request, Request::Fetch { .. }), "{asked:?}");
     let fetched = Fetched::Records {
         end: Offset(end),
         bytes: 1,
@@ -44,9 +44,9 @@ fn ship(lead: &mut Lead, follower: FollowerIdx, end: u64) {
     lead.answer_log(follower, log, asked.id, ok(end));
 }
 
-fn told(lead: &mut Lead, follower: FollowerIdx) -> (ReplicaLog, AskId, u64) {
+fn told(lead: &mut Lead, follower: FollowerIdx) -> (ReplicaLog, RequestId, u64) {
     let (log, asked) = lead.ask(follower).expect("something to tell");
-    let Ask::Bootstrap { base } = asked.ask else {
+    let Request::Bootstrap { base } = asked.request else {
         panic!("not where the log begins: {asked:?}");
     };
     (log, asked.id, base.0)
@@ -71,7 +71,7 @@ fn a_follower_is_trimmed_once_it_holds_the_compacted_records() {
         assert_eq!(position, Some(25));
         // Follower C has none of records 20 to 24, as its answer to the probe shows.
         let (_, asked) = lead.ask(C).unwrap();
-        assert_eq!(asked.ask, probe(20));
+        assert_eq!(asked.request, probe(20));
         lead.answer_log(C, log, asked.id, gap(10));
         told(&mut lead, C);
         assert_eq!(lead.leader.cursor(C, log).unwrap().position(), Some(10));
@@ -130,7 +130,7 @@ fn a_new_leader_sends_its_log_start_offset() {
     let mut told = Vec::new();
     for follower in [B, C] {
         while let Some((log, asked)) = lead.ask(follower) {
-            if let Ask::Bootstrap { base } = asked.ask {
+            if let Request::Bootstrap { base } = asked.request {
                 assert!(lead.leader.is_open(), "nothing but probes before");
                 told.push((follower, log, base.0));
             }
@@ -170,18 +170,18 @@ fn what_a_follower_holds_is_asked_before_it_is_offered_the_base() {
         ship(&mut lead, C, 25);
         lead.leader.on_log(VALUES, 20, 25);
         let (log, asked) = lead.ask(B).expect("a question");
-        assert_eq!((log, asked.ask), (VALUES, probe(20)), "no offer");
+        assert_eq!((log, asked.request), (VALUES, probe(20)), "no offer");
         lead.answer_log(B, log, asked.id, answer);
-        lead.ask(B).map(|(_, asked)| asked.ask)
+        lead.ask(B).map(|(_, asked)| asked.request)
     };
-    let from = |ask: Option<Ask>| match ask {
-        Some(Ask::Fetch { from, .. }) => from.0,
+    let from = |request: Option<Request>| match request {
+        Some(Request::Fetch { from, .. }) => from.0,
         other => panic!("not records: {other:?}"),
     };
     assert_eq!(from(asked_after(ok(20))), 20);
     let base = Offset(20);
-    assert_eq!(asked_after(gap(10)), Some(Ask::Bootstrap { base }));
-    assert_eq!(asked_after(ok(10)), Some(Ask::Bootstrap { base }));
+    assert_eq!(asked_after(gap(10)), Some(Request::Bootstrap { base }));
+    assert_eq!(asked_after(ok(10)), Some(Request::Bootstrap { base }));
 }
 
 #[test]
@@ -191,7 +191,7 @@ fn a_replica_that_asks_for_a_record_to_compare_is_told_where_the_log_begins_if_t
     lead.answer_probe(B, gap(40));
     assert_eq!(lead.answer_probe(B, gap(40)), Offset(40));
     let asked = lead.ask_main(B).expect("an offer");
-    assert_eq!(asked.ask, Ask::Bootstrap { base: Offset(0) });
+    assert_eq!(asked.request, Request::Bootstrap { base: Offset(0) });
     lead.answer(B, asked.id, ok(0));
     assert_eq!(fetch_from(lead.ask_main(B)), 0);
 }
@@ -208,8 +208,7 @@ fn a_replica_of_a_companion_that_begins_higher_than_its_leaders_is_rebuilt() {
     let asked_after = |log: ReplicaLog, base: u64, answer: Answered| {
         let logs = [inherited(VALUES, 0), inherited(SUMS, base)];
         let mut lead = Lead::with(spec(2, true), &logs);
-        let at = lead.answer_probe_of(C, VALUES, ok(22));
-        assert_eq!(at, 21);
+        lead.answer_probe_of(C, VALUES, ok(22));
         if log == SUMS {
             lead.answer_probe_of(B, VALUES, ok(22));
         }
@@ -219,10 +218,10 @@ fn a_replica_of_a_companion_that_begins_higher_than_its_leaders_is_rebuilt() {
     let base = Offset(0);
     let mut lead = asked_after(SUMS, 0, gap(20));
     let (log, asked) = lead.ask(B).expect("an offer");
-    assert_eq!((log, asked.ask), (SUMS, Ask::Bootstrap { base }));
+    assert_eq!((log, asked.request), (SUMS, Request::Bootstrap { base }));
     lead.answer_log(B, log, asked.id, refused(PeerCode::LogConflict));
     let (log, asked) = lead.ask(B).expect("a new copy");
-    assert_eq!((log, asked.ask), (SUMS, Ask::Rebuild { base }));
+    assert_eq!((log, asked.request), (SUMS, Request::Rebuild { base }));
     lead.answer_log(B, log, asked.id, ok(0));
     let (log, asked) = lead.ask(B).expect("records");
     assert_eq!((log, fetch_from(Some(asked))), (SUMS, 0));
@@ -234,6 +233,7 @@ fn a_replica_of_a_companion_that_begins_higher_than_its_leaders_is_rebuilt() {
 
     // The main log needs no rebuild: it is trimmed only once every possible leader holds compaction's copies.
     let mut lead = asked_after(VALUES, 0, gap(20));
+    lead.answer_probe_of(B, SUMS, ok(22));
     let (log, asked) = lead.ask(B).expect("records");
     assert_eq!((log, fetch_from(Some(asked))), (VALUES, 20));
 }
@@ -294,10 +294,10 @@ fn the_replicated_offset_covers_every_follower_that_may_lead() {
 }
 
 /// The leader trims the records that it was about to read for a follower.
-fn trimmed(lead: &mut Lead, follower: FollowerIdx, log: ReplicaLog, base: u64) -> AskId {
+fn trimmed(lead: &mut Lead, follower: FollowerIdx, log: ReplicaLog, base: u64) -> RequestId {
     let (of, asked) = lead.ask(follower).expect("records to read");
     assert_eq!(of, log);
-    assert!(matches!(asked.ask, Ask::Fetch { .. }), "{asked:?}");
+    assert!(matches!(asked.request, Request::Fetch { .. }), "{asked:?}");
     lead.leader.on_log(log, base, base + 5);
     let (fetched, now) = (Fetched::Trimmed, lead.now);
     assert!(
@@ -315,7 +315,7 @@ fn a_follower_is_probed_when_its_next_records_are_trimmed_during_the_read() {
         lead.leader.on_log(log, 0, 25);
         let id = trimmed(&mut lead, B, log, 20);
         let (of, asked) = lead.ask(B).expect("a question");
-        assert_eq!((of, asked.ask), (log, probe(10)), "no offer");
+        assert_eq!((of, asked.request), (log, probe(10)), "no offer");
         lead.answer_log(B, log, asked.id, ok(20));
         // A late, repeated result of the same fetch is ignored.
         let (fetched, now) = (Fetched::Trimmed, lead.now);
@@ -345,6 +345,7 @@ fn a_new_leader_announces_its_base_only_to_caught_up_followers() {
     let mut lead = cache(20, 30);
     lead.answer_probe_of(B, VALUES, ok(25));
     lead.answer_probe_of(C, VALUES, ok(25));
+    lead.answer_probe_of(B, SUMS, ok(30));
     let (log, asked) = lead.ask(B).expect("the rest");
     assert_eq!((log, fetch_from(Some(asked))), (VALUES, 25), "not the base");
     let fetched = Fetched::Records {
@@ -382,13 +383,13 @@ fn nobody_is_told_of_a_base_above_what_is_known_committed() {
     let mut lead = Lead::with(spec(4, true), &logs);
     lead.answer_probe_of(B, VALUES, ok(30));
     lead.answer_probe_of(C, VALUES, ok(10));
-    assert_eq!(lead.leader.mark(), Some(10));
+    assert_eq!(lead.leader.commit_offset(), Some(10));
     // Force a base above the commit offset. The leader must not send that base: a follower could lose records.
     lead.leader.on_log(VALUES, 20, 30);
     assert_eq!(lead.ask(B), None);
     let third = FollowerIdx(2);
     lead.answer_probe_of(third, VALUES, ok(30));
-    assert_eq!(lead.leader.mark(), Some(30));
+    assert_eq!(lead.leader.commit_offset(), Some(30));
     assert_eq!(told(&mut lead, B).2, 20);
 }
 

@@ -78,7 +78,7 @@ impl Rig {
         Self {
             lead: Lead {
                 leader,
-                is_foreign: false,
+                status: None,
                 slots: Slots { free: Cell::new(1) },
                 now: MonoTime::ZERO,
                 events: Vec::new(),
@@ -123,7 +123,7 @@ impl Rig {
 
     /// Answers the leader's next request to `follower`. Returns false if there is none.
     fn step(&mut self, follower: FollowerIdx) -> bool {
-        let Some((log, Asked { id, ask })) = self.lead.ask(follower) else {
+        let Some((log, NumberedRequest { id, request })) = self.lead.ask(follower) else {
             return false;
         };
         let (
@@ -133,10 +133,10 @@ impl Rig {
             at,
         ) = (&mut self.lead, usize::from(log != MAIN));
         let replica = &mut self.replicas[usize::from(follower.0)][at];
-        let answer = match ask {
-            Ask::Status { .. } => Answered::Status(*replica),
-            Ask::Probe { .. } => ok(replica.tail.min(self.synced[at])),
-            Ask::Fetch { .. } => {
+        let answer = match request {
+            Request::Status { .. } => Answered::Status(*replica),
+            Request::Probe { .. } => ok(replica.tail.min(self.synced[at])),
+            Request::Fetch { .. } => {
                 assert!(leader.is_open(), "I52");
                 replica.tail = self.synced[at];
                 leader.on_fetched(
@@ -151,7 +151,7 @@ impl Rig {
                 );
                 ok(replica.tail)
             }
-            Ask::Rebuild { base } | Ask::Bootstrap { base } | Ask::Trim { base } => {
+            Request::Rebuild { base } | Request::Bootstrap { base } | Request::Trim { base } => {
                 self.rebuilds += 1;
                 *replica = ReplicaStatus::default();
                 ok(base.0)
@@ -209,7 +209,7 @@ impl Rig {
     }
 
     pub(super) fn commit(&self) -> Option<u64> {
-        self.lead.leader.mark()
+        self.lead.leader.commit_offset()
     }
 
     fn has_lease(&self) -> bool {
@@ -561,9 +561,9 @@ fn a_companion_commits_with_the_in_sync_replica() {
     let mut rig = Rig::three();
     rig.append(LETTERS, 3);
     rig.serve(C);
-    assert_eq!(rig.lead.leader.commit_offset(1), Some(0));
+    assert_eq!(rig.lead.leader.commit_offset_of(1), Some(0));
     rig.serve(B);
-    assert_eq!(rig.lead.leader.commit_offset(1), Some(3));
+    assert_eq!(rig.lead.leader.commit_offset_of(1), Some(3));
 }
 
 #[test]

@@ -23,7 +23,7 @@ use super::*;
 use crate::MonoTime;
 use crate::outcome::PeerCode;
 use crate::replication::history::{History, HistoryEntry};
-use crate::replication::types::{LogState, logs_of};
+use crate::replication::types::{LogState, ReplicaStatus, logs_of};
 
 pub(super) const B: FollowerIdx = FollowerIdx(0);
 pub(super) const C: FollowerIdx = FollowerIdx(1);
@@ -54,8 +54,8 @@ pub(super) struct Lead {
     pub slots: Slots,
     pub now: MonoTime,
     pub events: Vec<ShardEvent>,
-    /// The followers are of another implementation, and refuse status requests before the test sees them.
-    pub is_foreign: bool,
+    /// What the followers answer to status requests, which the test then does not see.
+    pub status: Option<Answered>,
 }
 
 /// A main log in which `b` wrote the records below `start` at generation 1, and `a` the rest at generation 3.
@@ -109,36 +109,32 @@ impl Lead {
             slots: Slots { free: Cell::new(1) },
             now: MonoTime::from_micros(1_000_000),
             events: Vec::new(),
-            is_foreign: false,
+            status: None,
         }
     }
 
-    /// A leader of foreign followers, which is about to record its generation.
-    pub(super) fn recording(spec: ShardSpec, logs: &[LogStart]) -> Self {
+    /// A leader whose followers have answered with `status`, and which is about to record its generation.
+    pub(super) fn recording(spec: ShardSpec, logs: &[LogStart], status: Answered) -> Self {
         let followers = spec.followers.len() as u16;
         let mut lead = Self::unverified(spec, logs);
-        lead.is_foreign = true;
+        lead.status = Some(status);
         for follower in (0..followers).map(FollowerIdx) {
             for _ in logs {
                 let (log, asked) = lead
                     .leader
-                    .next_ask(follower, lead.now, &lead.slots)
+                    .next_request(follower, lead.now, &lead.slots)
                     .unwrap();
-                lead.refuse_status(follower, log, asked);
+                assert_eq!(asked.request, Request::Status { confirm: false });
+                lead.answer_log(follower, log, asked.id, status);
             }
         }
         lead.collect();
         lead
     }
 
-    fn refuse_status(&mut self, follower: FollowerIdx, log: ReplicaLog, asked: Asked) {
-        assert!(matches!(asked.ask, Ask::Status { .. }), "{asked:?}");
-        self.answer_log(follower, log, asked.id, refused(PeerCode::Malformed));
-    }
-
-    /// A leader of foreign followers, which is about to probe them.
+    /// A leader that is about to probe its followers. They are foreign, and have refused its status requests.
     pub(super) fn with(spec: ShardSpec, logs: &[LogStart]) -> Self {
-        let mut lead = Self::recording(spec, logs);
+        let mut lead = Self::recording(spec, logs, refused(PeerCode::Malformed));
         let to_record = lead.count(|event| matches!(event, ShardEvent::Record { .. }));
         for _ in 0..to_record {
             lead.leader.on_recorded(true);
@@ -198,30 +194,32 @@ impl Lead {
         self.events.iter().filter(|event| is_wanted(event)).count()
     }
 
-    pub(super) fn ask(&mut self, follower: FollowerIdx) -> Option<(ReplicaLog, Asked)> {
+    pub(super) fn ask(&mut self, follower: FollowerIdx) -> Option<(ReplicaLog, NumberedRequest)> {
         assert!(self.leader.short_paths_agree(self.now), "I92");
         let wanted = self.leader.wants(follower, self.now);
-        let asked = self.leader.next_ask(follower, self.now, &self.slots);
+        let asked = self.leader.next_request(follower, self.now, &self.slots);
         assert!(wanted || asked.is_none(), "wants() knows of every ask");
-        match asked {
-            Some((log, asked)) if self.is_foreign && matches!(asked.ask, Ask::Status { .. }) => {
-                self.refuse_status(follower, log, asked);
+        match (asked, self.status) {
+            (Some((log, asked)), Some(status))
+                if matches!(asked.request, Request::Status { .. }) =>
+            {
+                self.answer_log(follower, log, asked.id, status);
                 self.ask(follower)
             }
             _ => asked,
         }
     }
 
-    pub(super) fn ask_main(&mut self, follower: FollowerIdx) -> Option<Asked> {
+    pub(super) fn ask_main(&mut self, follower: FollowerIdx) -> Option<NumberedRequest> {
         let (log, asked) = self.ask(follower)?;
         assert_eq!(log, MAIN);
         Some(asked)
     }
 
-    /// Expects the leader to ask for a read of records to ship (`Ask::Fetch`), and completes the read up to `end`.
-    pub(super) fn send(&mut self, follower: FollowerIdx, end: u64) -> AskId {
+    /// Expects the leader to ask for a read of records to ship (`Request::Fetch`), and completes the read up to `end`.
+    pub(super) fn send(&mut self, follower: FollowerIdx, end: u64) -> RequestId {
         let asked = self.ask_main(follower).expect("something to send");
-        let Ask::Fetch { from, .. } = asked.ask else {
+        let Request::Fetch { from, .. } = asked.request else {
             panic!("not records: {asked:?}");
         };
         let fetched = Fetched::Records {
@@ -235,7 +233,7 @@ impl Lead {
         asked.id
     }
 
-    pub(super) fn answer(&mut self, follower: FollowerIdx, id: AskId, answer: Answered) {
+    pub(super) fn answer(&mut self, follower: FollowerIdx, id: RequestId, answer: Answered) {
         self.answer_log(follower, MAIN, id, answer);
     }
 
@@ -243,7 +241,7 @@ impl Lead {
         &mut self,
         follower: FollowerIdx,
         log: ReplicaLog,
-        id: AskId,
+        id: RequestId,
         answer: Answered,
     ) {
         self.leader
@@ -264,7 +262,7 @@ impl Lead {
     ) -> u64 {
         let (of, asked) = self.ask(follower).expect("a probe");
         assert_eq!(of, log, "{asked:?}");
-        let Ask::Probe { at } = asked.ask else {
+        let Request::Probe { at } = asked.request else {
             panic!("not a probe: {asked:?}");
         };
         self.answer_log(follower, log, asked.id, answer);
@@ -300,6 +298,15 @@ pub(super) fn ok(durable: u64) -> Answered {
     Answered::Ok { durable }
 }
 
+/// The status of a follower whose log begins at 0.
+pub(super) fn holds(generation: u64, tail: u64) -> Answered {
+    Answered::Status(ReplicaStatus {
+        tail,
+        generation: Some(Generation(generation)),
+        ..ReplicaStatus::default()
+    })
+}
+
 pub(super) fn refused(code: PeerCode) -> Answered {
     Answered::Refused { code, expected: 0 }
 }
@@ -311,13 +318,13 @@ pub(super) fn gap(expected: u64) -> Answered {
     }
 }
 
-pub(super) fn probe(at: u64) -> Ask {
-    Ask::Probe { at: Offset(at) }
+pub(super) fn probe(at: u64) -> Request {
+    Request::Probe { at: Offset(at) }
 }
 
-pub(super) fn fetch_from(asked: Option<Asked>) -> u64 {
-    match asked.expect("something to send").ask {
-        Ask::Fetch { from, .. } => from.0,
+pub(super) fn fetch_from(asked: Option<NumberedRequest>) -> u64 {
+    match asked.expect("something to send").request {
+        Request::Fetch { from, .. } => from.0,
         other => panic!("not records: {other:?}"),
     }
 }

@@ -12,27 +12,35 @@ fn records_its_generation_before_it_probes_and_probes_before_it_opens() {
         now,
         events,
         ..
-    } = Lead::recording(spec(2, true), &[start]);
+    } = Lead::recording(spec(2, true), &[start], holds(1, 5));
     assert_eq!(events, [ShardEvent::Record { log: MAIN }]);
-    assert_eq!(leader.next_ask(B, now, &slots), None, "nothing leaves yet");
+    assert_eq!(
+        leader.next_request(B, now, &slots),
+        None,
+        "nothing leaves yet"
+    );
     leader.on_recorded(true);
     assert_eq!(leader.opening(), OpeningPhase::Probing);
-    let (_, asked) = leader.next_ask(B, now, &slots).unwrap();
-    assert_eq!(asked.ask, probe(4), "one below where the generation begins");
+    let (_, asked) = leader.next_request(B, now, &slots).unwrap();
+    assert_eq!(
+        asked.request,
+        probe(4),
+        "one below where the generation begins"
+    );
     leader.on_answer(B, MAIN, asked.id, gap(2), now, &slots);
     assert!(
         leader.is_open(),
         "LogGap fences as well; b and a are two of three"
     );
     assert_eq!(leader.poll_event(), Some(ShardEvent::Opened));
-    assert_eq!(leader.mark(), None, "a gap is no position");
+    assert_eq!(leader.commit_offset(), None, "a gap is no position");
 }
 
 #[test]
 fn a_broker_that_cannot_record_its_generation_never_opens() {
     let mut start = main_log(0, 5, 5);
     start.state.accepted = Generation(1);
-    let mut leader = Lead::recording(spec(2, true), &[start]).leader;
+    let mut leader = Lead::recording(spec(2, true), &[start], holds(1, 5)).leader;
     leader.on_recorded(false);
     assert_eq!(leader.opening(), OpeningPhase::Failed);
     assert!(!leader.wants(B, MonoTime::ZERO));
@@ -82,7 +90,7 @@ fn until_the_shard_is_open_nothing_but_probes_leaves() {
 fn a_peer_that_refuses_an_empty_batch_is_fenced_by_the_first_records() {
     let mut lead = Lead::main(0, 4, 10);
     let at = lead.answer_probe(B, refused(PeerCode::Malformed));
-    assert_eq!(at, Offset(3));
+    assert_eq!(at, Offset(0));
     let id = lead.send(B, 4);
     assert_eq!(
         lead.ask(B),
@@ -98,7 +106,7 @@ fn a_caught_up_follower_costs_one_small_exchange() {
     let mut lead = Lead::main(0, 1, 1_000_000);
     let at = lead.answer_probe(B, ok(1_000_000));
     assert_eq!(at, Offset(0));
-    assert_eq!(lead.leader.mark(), Some(1_000_000));
+    assert_eq!(lead.leader.commit_offset(), Some(1_000_000));
     assert_eq!(lead.ask(B), None);
     assert_eq!(
         lead.cursor(B).next_deadline(),
@@ -115,7 +123,7 @@ fn an_idle_shard_waits_for_nothing() {
     for follower in [B, C] {
         lead.answer_probe(follower, ok(10));
         while let Some((log, asked)) = lead.ask(follower) {
-            assert_eq!(asked.ask, probe(0));
+            assert_eq!(asked.request, probe(0));
             lead.answer_log(follower, log, asked.id, ok(0));
         }
     }
@@ -135,7 +143,7 @@ fn a_follower_that_is_late_is_probed_after_the_opening_too() {
 #[test]
 fn an_empty_shard_has_the_commit_offset_zero_once_a_majority_answered() {
     let mut lead = Lead::main(0, 0, 0);
-    assert_eq!(lead.leader.mark(), None);
+    assert_eq!(lead.leader.commit_offset(), None);
     assert_eq!(lead.answer_probe(B, ok(0)), Offset(0));
-    assert_eq!(lead.leader.mark(), Some(0));
+    assert_eq!(lead.leader.commit_offset(), Some(0));
 }

@@ -19,7 +19,7 @@ fn a_diverged_follower_is_rebuilt_and_holds_its_slot_until_it_is_caught_up() {
     let mut lead = diverged(20, 1);
     assert_eq!(lead.leader.halted().count(), 1);
     let asked = lead.ask_main(B).unwrap();
-    assert_eq!(asked.ask, Ask::Rebuild { base: Offset(20) });
+    assert_eq!(asked.request, Request::Rebuild { base: Offset(20) });
     assert_eq!(lead.slots.free.get(), 0);
     assert_eq!(lead.leader.halted().count(), 1, "until it is accepted");
     lead.answer(B, asked.id, ok(20));
@@ -39,7 +39,7 @@ fn a_diverged_follower_is_rebuilt_and_holds_its_slot_until_it_is_caught_up() {
 }
 
 /// A rebuild of `b` that has been sent all 100 records, by a leader that has synced ten more since.
-fn rebuilding_under_load() -> (Lead, AskId) {
+fn rebuilding_under_load() -> (Lead, RequestId) {
     let mut lead = diverged(0, 1);
     let asked = lead.ask_main(B).unwrap();
     lead.answer(B, asked.id, ok(0));
@@ -96,7 +96,10 @@ fn no_slot_no_rebuild_and_zero_slots_mean_never() {
         lead.pass(Duration::from_secs(1));
     }
     lead.slots.free.set(1);
-    assert!(matches!(lead.ask_main(B).unwrap().ask, Ask::Rebuild { .. }));
+    assert!(matches!(
+        lead.ask_main(B).unwrap().request,
+        Request::Rebuild { .. }
+    ));
 }
 
 #[test]
@@ -181,7 +184,10 @@ fn a_replica_that_diverges_again_waits_before_the_next() {
     assert_eq!(lead.slots.free.get(), 1);
     assert_eq!(lead.ask(B), None);
     lead.pass(Duration::from_secs(5));
-    assert!(matches!(lead.ask_main(B).unwrap().ask, Ask::Rebuild { .. }));
+    assert!(matches!(
+        lead.ask_main(B).unwrap().request,
+        Request::Rebuild { .. }
+    ));
 }
 
 #[test]
@@ -201,7 +207,7 @@ fn a_quorum_shard_offers_no_base_above_what_is_committed() {
     lead.leader.on_log(MAIN, 50, 100);
     lead.answer_probe(B, gap(0));
     assert!(lead.leader.is_open());
-    assert_eq!(lead.leader.mark(), None);
+    assert_eq!(lead.leader.commit_offset(), None);
     assert_eq!(
         lead.ask(B),
         None,
@@ -213,9 +219,9 @@ fn a_quorum_shard_offers_no_base_above_what_is_committed() {
         "and nothing to wait for but the mark"
     );
     lead.answer_probe(C, ok(60));
-    assert_eq!(lead.leader.mark(), Some(60));
+    assert_eq!(lead.leader.commit_offset(), Some(60));
     let asked = lead.ask_main(B).unwrap();
-    assert_eq!(asked.ask, Ask::Bootstrap { base: Offset(50) });
+    assert_eq!(asked.request, Request::Bootstrap { base: Offset(50) });
 
     // A rebuild, like a bootstrap, waits until the commit offset has reached the leader's base.
     let mut lead = Lead::with(spec(2, true), &[main_log(0, 50, 100)]);
@@ -227,18 +233,18 @@ fn a_quorum_shard_offers_no_base_above_what_is_committed() {
     let id = lead.send(C, 100);
     lead.answer(C, id, ok(100));
     let asked = lead.ask_main(B).unwrap();
-    assert_eq!(asked.ask, Ask::Rebuild { base: Offset(50) });
+    assert_eq!(asked.request, Request::Rebuild { base: Offset(50) });
 }
 
 #[test]
 fn after_a_failover_a_trimmed_log_is_offered_before_the_first_commit_offset() {
     let mut lead = Lead::with(spec(2, true), &[main_log(50, 90, 100)]);
     lead.answer_probe(B, gap(0));
-    assert_eq!(lead.leader.mark(), None);
+    assert_eq!(lead.leader.commit_offset(), None);
     let asked = lead.ask_main(B).unwrap();
     assert_eq!(
-        asked.ask,
-        Ask::Bootstrap { base: Offset(50) },
+        asked.request,
+        Request::Bootstrap { base: Offset(50) },
         "no mark can come before somebody has been given a copy"
     );
 }
@@ -252,16 +258,16 @@ fn a_replica_that_starts_past_the_inherited_records_is_bootstrapped() {
     let asked = lead.ask_main(B).unwrap();
     let base = Offset(0);
     assert_eq!(
-        asked.ask,
-        Ask::Bootstrap { base },
+        asked.request,
+        Request::Bootstrap { base },
         "nothing is shipped from 50 on"
     );
     lead.answer(B, asked.id, refused(PeerCode::LogConflict));
     let asked = lead.ask_main(B).unwrap();
-    assert_eq!(asked.ask, Ask::Rebuild { base });
+    assert_eq!(asked.request, Request::Rebuild { base });
     lead.answer(B, asked.id, ok(0));
-    assert_eq!(lead.send(B, 60), AskId(3));
-    assert_eq!(lead.leader.mark(), None);
+    assert_eq!(lead.send(B, 60), RequestId(4));
+    assert_eq!(lead.leader.commit_offset(), None);
 
     // An empty replica accepts the bootstrap at the leader's base.
     let mut lead = Lead::with(spec(2, true), &[main_log(0, 40, 60)]);
@@ -291,18 +297,18 @@ fn a_new_replica_of_cursors_lets_its_dead_letters_have_the_slot() {
         let (log, asked) = lead.ask(B).expect("something to send");
         assert_eq!(log, expected, "{asked:?}");
         lead.answer_log(B, log, asked.id, answer);
-        asked.ask
+        asked.request
     };
     answer_next(&mut lead, letters, ok(3));
     answer_next(&mut lead, cursors, refused(PeerCode::LogConflict));
-    let rebuild = Ask::Rebuild { base: Offset(0) };
+    let rebuild = Request::Rebuild { base: Offset(0) };
     assert_eq!(answer_next(&mut lead, cursors, ok(0)), rebuild);
     assert_eq!(lead.slots.free.get(), 0, "held until it is caught up");
     // B's dead-letter log conflicts. It must be rebuilt before group positions can be shipped, so the leader frees the
     // slot held by the rebuild of the group-position log.
     lead.leader.on_log(letters, 0, 4);
     let (log, asked) = lead.ask(B).expect("the new letter");
-    assert_eq!((log, asked.ask), (letters, fetch(3)));
+    assert_eq!((log, asked.request), (letters, fetch(3)));
     let fetched = Fetched::Records {
         end: Offset(4),
         bytes: 10,
@@ -340,30 +346,32 @@ fn a_new_replica_of_cursors_waits_while_their_dead_letters_are_halted_though_the
             PeerCode::Unauthorized => {
                 lead.leader.on_view();
                 lead.answer_probe_of(B, letters, ok(0));
+                // A reloaded catalog file makes the leader probe every halted replica again.
+                lead.answer_probe_of(B, cursors, refused(PeerCode::LogConflict));
             }
             _ => {
                 lead.pass(poll / 2);
                 let (log, asked) = lead.ask(B).expect("a new copy");
-                assert_eq!((log, asked.ask), (letters, Ask::Rebuild { base }));
+                assert_eq!((log, asked.request), (letters, Request::Rebuild { base }));
                 lead.answer_log(B, log, asked.id, ok(0));
             }
         }
         lead.pass(poll);
         let (log, asked) = lead.ask(B).expect("a new copy");
-        assert_eq!((log, asked.ask), (cursors, Ask::Rebuild { base }));
+        assert_eq!((log, asked.request), (cursors, Request::Rebuild { base }));
     }
 }
 
-fn fetch(from: u64) -> Ask {
+fn fetch(from: u64) -> Request {
     let limits = ShipLimits::default();
-    Ask::Fetch {
+    Request::Fetch {
         from: Offset(from),
         max_bytes: limits.batch_bytes,
         max_records: limits.batch_records,
     }
 }
 
-/// A batch leaves out group positions that are appended after the leader requests its read (`Ask::Fetch`): they may lie
+/// A batch leaves out group positions that are appended after the leader requests its read (`Request::Fetch`): they may lie
 /// past dead letters that the follower does not have yet.
 #[test]
 fn cursors_are_read_only_as_far_as_they_reached_when_the_dead_letters_were_caught_up() {
@@ -373,9 +381,9 @@ fn cursors_are_read_only_as_far_as_they_reached_when_the_dead_letters_were_caugh
     lead.answer_probe_of(B, letters, ok(3));
     lead.answer_probe_of(B, cursors, ok(1));
     let (log, asked) = lead.ask(B).expect("cursors");
-    let Ask::Fetch {
+    let Request::Fetch {
         from, max_records, ..
-    } = asked.ask
+    } = asked.request
     else {
         panic!("not a fetch: {asked:?}");
     };
@@ -395,5 +403,8 @@ fn a_diverged_follower_is_rebuilt_only_once_a_majority_agrees_without_it() {
         lead.answer(C, id, ok(end));
         lead.pass(Duration::from_secs(60));
     }
-    assert!(matches!(lead.ask_main(B).unwrap().ask, Ask::Rebuild { .. }));
+    assert!(matches!(
+        lead.ask_main(B).unwrap().request,
+        Request::Rebuild { .. }
+    ));
 }

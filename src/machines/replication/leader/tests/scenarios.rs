@@ -9,15 +9,15 @@ fn an_inherited_record_is_not_counted_until_one_of_our_own_is_on_a_majority() {
     lead.answer_probe(B, ok(11));
     assert!(lead.leader.is_open());
     assert_eq!(
-        lead.leader.mark(),
+        lead.leader.commit_offset(),
         None,
         "x is on a majority and may still lose"
     );
     lead.append(12);
-    assert_eq!(lead.leader.mark(), None);
+    assert_eq!(lead.leader.commit_offset(), None);
     let id = lead.send(B, 12);
     lead.answer(B, id, ok(12));
-    assert_eq!(lead.leader.mark(), Some(12));
+    assert_eq!(lead.leader.commit_offset(), Some(12));
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn a_lost_answer_is_resent_with_more_and_counts_once() {
     lead.leader.on_peer_up(B);
     let id = lead.send(B, 25);
     lead.answer(B, id, ok(25));
-    assert_eq!(lead.leader.mark(), Some(25));
+    assert_eq!(lead.leader.commit_offset(), Some(25));
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn a_superseded_leader_halts_fenced_and_never_rebuilds() {
     let id = lead.send(C, 20);
     lead.answer(C, id, refused(PeerCode::LogConflict));
     let asked = lead.ask_main(C).unwrap();
-    assert!(matches!(asked.ask, Ask::Rebuild { .. }));
+    assert!(matches!(asked.request, Request::Rebuild { .. }));
     lead.answer(C, asked.id, refused(PeerCode::FencedEpoch));
     assert_eq!(lead.cursor(C).halted(), Some(HaltReason::Fenced));
     assert_eq!(lead.slots.free.get(), 1);
@@ -70,11 +70,11 @@ fn a_follower_below_the_base_that_holds_records_is_halted_and_rebuilt() {
     lead.answer_probe(C, ok(120));
     lead.answer_probe(B, gap(49));
     let asked = lead.ask_main(B).unwrap();
-    assert_eq!(asked.ask, Ask::Bootstrap { base: Offset(100) });
+    assert_eq!(asked.request, Request::Bootstrap { base: Offset(100) });
     lead.answer(B, asked.id, refused(PeerCode::LogConflict));
     assert_eq!(lead.cursor(B).halted(), Some(HaltReason::NeedsBootstrap));
     let asked = lead.ask_main(B).unwrap();
-    assert_eq!(asked.ask, Ask::Rebuild { base: Offset(100) });
+    assert_eq!(asked.request, Request::Rebuild { base: Offset(100) });
     lead.answer(B, asked.id, ok(100));
     assert_eq!(fetch_from(lead.ask_main(B)), 100);
 }
@@ -86,7 +86,7 @@ fn a_rebuild_that_retention_overtakes_is_repeated_without_a_growing_wait() {
     lead.answer_probe(B, gap(49));
     for wait_s in [0, 5, 5, 5] {
         let asked = lead.ask_main(B).unwrap();
-        assert_eq!(asked.ask, Ask::Bootstrap { base: Offset(100) });
+        assert_eq!(asked.request, Request::Bootstrap { base: Offset(100) });
         lead.answer(B, asked.id, refused(PeerCode::LogConflict));
         lead.pass(Duration::from_secs(wait_s));
         let asked = lead.ask_main(B).expect("a rebuild");
@@ -103,7 +103,7 @@ fn a_bootstrap_whose_answer_was_lost_is_offered_again() {
     lead.answer_probe(B, gap(0));
     for _ in 0..2 {
         let asked = lead.ask_main(B).unwrap();
-        assert_eq!(asked.ask, Ask::Bootstrap { base: Offset(100) });
+        assert_eq!(asked.request, Request::Bootstrap { base: Offset(100) });
         lead.answer(B, asked.id, Answered::Unknown);
         lead.pass(Duration::from_secs(5));
     }
@@ -117,18 +117,21 @@ fn gap_repair_goes_where_the_follower_says_not_to_its_tail() {
     // The leader's own records begin at 100. The follower's log ends in records of a former leader, so it asks for a
     // resend from offset 84, below its tail.
     let mut lead = Lead::main(0, 100, 110);
-    assert_eq!(lead.answer_probe(B, gap(84)), Offset(99));
+    lead.answer_probe(B, gap(84));
     let id = lead.send(B, 110);
     assert_eq!(lead.cursor(B).position(), None);
     lead.answer(B, id, ok(110));
-    assert_eq!(lead.leader.mark(), Some(110));
+    assert_eq!(lead.leader.commit_offset(), Some(110));
 }
 
 #[test]
 fn a_follower_with_more_of_the_leaders_own_generation_keeps_it_closed() {
     let mut lead = Lead::main(0, 0, 11);
     lead.answer_probe(B, ok(14));
-    assert_eq!((lead.leader.is_open(), lead.leader.mark()), (false, None));
+    assert_eq!(
+        (lead.leader.is_open(), lead.leader.commit_offset()),
+        (false, None)
+    );
     let halted = lead.leader.halted().next().unwrap();
     assert_eq!(
         (halted.reason, halted.position),
@@ -142,10 +145,10 @@ fn a_follower_with_a_bad_disk_counts_nothing_new_and_quorum_goes_on() {
     lead.append(20);
     let id = lead.send(B, 20);
     lead.answer(B, id, refused(PeerCode::StorageFailed));
-    assert_eq!(lead.leader.mark(), Some(10));
+    assert_eq!(lead.leader.commit_offset(), Some(10));
     let id = lead.send(C, 20);
     lead.answer(C, id, ok(20));
-    assert_eq!(lead.leader.mark(), Some(20), "the other two");
+    assert_eq!(lead.leader.commit_offset(), Some(20), "the other two");
     lead.pass(Duration::from_secs(5));
     let id = lead.send(B, 20);
     lead.answer(B, id, ok(20));
@@ -158,7 +161,7 @@ fn what_the_leader_has_not_synced_is_neither_shipped_nor_counted() {
     // Suppose that a flush failed. Storage then reports no tail above 10, so nothing more is shipped or committed.
     assert_eq!(lead.ask(B), None);
     lead.append(10);
-    assert_eq!(lead.leader.mark(), Some(10));
+    assert_eq!(lead.leader.commit_offset(), Some(10));
     assert_eq!(lead.events, []);
 }
 
@@ -175,10 +178,10 @@ fn a_halted_follower_counts_for_nothing_until_it_is_caught_up_again() {
     lead.append(30);
     let id = lead.send(B, 15);
     lead.answer(B, id, ok(15));
-    assert_eq!(lead.leader.mark(), Some(15));
+    assert_eq!(lead.leader.commit_offset(), Some(15));
     let id = lead.send(B, 30);
     lead.answer(B, id, ok(30));
-    assert_eq!(lead.leader.mark(), Some(30));
+    assert_eq!(lead.leader.commit_offset(), Some(30));
 }
 
 #[test]
@@ -194,7 +197,7 @@ fn a_fresh_shard_at_generation_0_opens_and_ships() {
     lead.append(5);
     let id = lead.send(B, 5);
     lead.answer(B, id, ok(5));
-    assert_eq!(lead.leader.mark(), Some(5));
+    assert_eq!(lead.leader.commit_offset(), Some(5));
 }
 
 #[test]
@@ -204,9 +207,9 @@ fn a_generation_bump_under_the_same_leader_carries_its_records() {
     next.generation = Generation(4);
     let start = main_log(0, 10, 30);
     let mut lead = Lead::with(next, &[start]);
-    assert_eq!(lead.answer_probe(B, ok(20)), Offset(29));
+    lead.answer_probe(B, ok(20));
     assert_eq!(
-        lead.leader.mark(),
+        lead.leader.commit_offset(),
         Some(20),
         "its own, of the generation before"
     );
@@ -218,7 +221,7 @@ fn what_the_leaders_disk_undid_is_shipped_to_nobody_and_its_offsets_are_used_aga
     let mut lead = Lead::caught_up(10);
     // Suppose that an append failed on a full disk. The leader is told no new tail, so it has nothing to ship.
     assert_eq!((lead.ask(B), lead.ask(C)), (None, None));
-    assert_eq!(lead.leader.mark(), Some(10));
+    assert_eq!(lead.leader.commit_offset(), Some(10));
     // The next append reuses the offsets of the failed append.
     lead.append(12);
     for follower in [B, C] {
@@ -232,7 +235,7 @@ fn what_the_leaders_disk_undid_is_shipped_to_nobody_and_its_offsets_are_used_aga
         assert!(leader.on_fetched(follower, MAIN, asked.id, fetched, lead.now));
         lead.answer(follower, asked.id, ok(12));
     }
-    assert_eq!(lead.leader.mark(), Some(12));
+    assert_eq!(lead.leader.commit_offset(), Some(12));
 }
 
 #[test]
@@ -251,7 +254,7 @@ fn a_leader_that_slept_through_its_successor_acknowledges_nothing() {
     assert_eq!(lead.count(|event| *event == ShardEvent::Superseded), 1);
     // The fenced leader sends nothing to the other follower, so the record is never committed.
     assert_eq!(lead.ask(C), None);
-    assert_eq!(lead.leader.mark(), Some(10));
+    assert_eq!(lead.leader.commit_offset(), Some(10));
     assert_eq!(waits.pop_released(10), None, "it is never acknowledged");
 }
 
@@ -264,8 +267,11 @@ fn a_follower_below_the_base_is_bootstrapped_at_or_below_the_commit_offset() {
     // Retention trims committed records. Follower c ends below the new base, and may be bootstrapped there.
     lead.leader.on_log(MAIN, 400, 500);
     let asked = lead.ask_main(C).expect("c is told where the log begins");
-    assert_eq!(asked.ask, Ask::Bootstrap { base: Offset(400) });
-    assert!(lead.leader.mark() >= Some(400), "never above the mark");
+    assert_eq!(asked.request, Request::Bootstrap { base: Offset(400) });
+    assert!(
+        lead.leader.commit_offset() >= Some(400),
+        "never above the mark"
+    );
 }
 
 #[test]
@@ -278,13 +284,17 @@ fn a_resumed_follower_can_complete_the_majority() {
     shard.append(11);
     let id = shard.send(C, 11);
     shard.answer(C, id, ok(11));
-    assert_eq!(shard.leader.mark(), Some(10), "two of four");
+    assert_eq!(shard.leader.commit_offset(), Some(10), "two of four");
     shard.append(12);
     let id = shard.send(C, 12);
     shard.answer(C, id, refused(PeerCode::Unauthorized));
     let id = shard.send(B, 12);
     shard.answer(B, id, ok(12));
-    assert_eq!(shard.leader.mark(), Some(10), "c, halted, is not counted");
+    assert_eq!(
+        shard.leader.commit_offset(),
+        Some(10),
+        "c, halted, is not counted"
+    );
     shard.leader.on_view();
-    assert_eq!(shard.leader.mark(), Some(11));
+    assert_eq!(shard.leader.commit_offset(), Some(11));
 }

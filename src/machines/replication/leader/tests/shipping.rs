@@ -49,7 +49,7 @@ fn one_fetch_of_a_cursor_at_a_time() {
     assert!(
         !lead
             .leader
-            .on_fetched(B, MAIN, AskId(99), fetched, lead.now)
+            .on_fetched(B, MAIN, RequestId(99), fetched, lead.now)
     );
     assert!(lead.leader.on_fetched(B, MAIN, asked.id, fetched, lead.now));
     assert!(
@@ -72,7 +72,7 @@ fn only_what_is_synced_here_is_shipped() {
 fn a_refusal_throws_the_window_away_and_starts_from_its_lowest_place() {
     let mut lead = Lead::caught_up(10);
     lead.append(50);
-    let ids: Vec<AskId> = [20, 30, 40].map(|end| lead.send(B, end)).to_vec();
+    let ids: Vec<RequestId> = [20, 30, 40].map(|end| lead.send(B, end)).to_vec();
     lead.answer(B, ids[0], ok(20));
     lead.answer(B, ids[1], gap(20));
     // The refusal made the leader discard every batch in flight, so the third batch's answer is ignored.
@@ -85,7 +85,7 @@ fn a_refusal_throws_the_window_away_and_starts_from_its_lowest_place() {
 fn a_lost_connection_resends_all_that_was_in_flight() {
     let mut lead = Lead::caught_up(10);
     lead.append(50);
-    let ids: Vec<AskId> = [20, 30, 40].map(|end| lead.send(B, end)).to_vec();
+    let ids: Vec<RequestId> = [20, 30, 40].map(|end| lead.send(B, end)).to_vec();
     for id in ids {
         lead.answer(B, id, Answered::Unknown);
     }
@@ -145,21 +145,28 @@ fn records_trimmed_under_a_cursor_lead_to_a_bootstrap() {
             .on_fetched(B, MAIN, asked.id, Fetched::Trimmed, lead.now)
     );
     let asked = lead.ask_main(B).unwrap();
-    assert_eq!(asked.ask, Ask::Bootstrap { base: Offset(60) });
+    assert_eq!(asked.request, Request::Bootstrap { base: Offset(60) });
 }
 
 #[test]
 fn companions_are_shipped_and_never_gate_the_commit_offset() {
     let mut lead = Lead::stream(10, 4, 6);
     lead.answer_probe(B, ok(10));
-    assert_eq!(lead.leader.mark(), Some(10), "no companion has been asked");
+    assert_eq!(
+        lead.leader.commit_offset(),
+        Some(10),
+        "no companion has been asked"
+    );
     let (log, asked) = lead.ask(B).unwrap();
-    assert_eq!((log, asked.ask), (ReplicaLog::GroupDeadLetters, probe(0)));
+    assert_eq!(
+        (log, asked.request),
+        (ReplicaLog::GroupDeadLetters, probe(0))
+    );
     lead.answer_log(B, log, asked.id, refused(PeerCode::StorageFailed));
     lead.append(11);
     let id = lead.send(B, 11);
     lead.answer(B, id, ok(11));
-    assert_eq!(lead.leader.mark(), Some(11));
+    assert_eq!(lead.leader.commit_offset(), Some(11));
 }
 
 #[test]
@@ -178,7 +185,7 @@ fn group_cursors_wait_until_the_dead_letters_are_caught_up() {
     // A probe carries no group position, so it may be sent. Group positions wait until the follower has acknowledged
     // the dead letters.
     let (log, cursors) = lead.ask(B).unwrap();
-    assert_eq!((log, cursors.ask), (ReplicaLog::GroupCursors, probe(0)));
+    assert_eq!((log, cursors.request), (ReplicaLog::GroupCursors, probe(0)));
     lead.answer_log(B, log, cursors.id, ok(0));
     assert_eq!(lead.ask(B), None, "the dead letters are not answered yet");
     lead.answer_log(B, ReplicaLog::GroupDeadLetters, asked.id, ok(4));
@@ -199,7 +206,7 @@ fn a_slow_follower_delays_neither_the_commit_offset_nor_the_other() {
         }
         let id = lead.send(B, tail);
         lead.answer(B, id, ok(tail));
-        assert_eq!(lead.leader.mark(), Some(tail));
+        assert_eq!(lead.leader.commit_offset(), Some(tail));
     }
     assert_eq!(lead.leader.lag(), 189);
 }

@@ -32,7 +32,7 @@ enum Input {
 /// What a batch tells its follower.
 #[derive(Debug, PartialEq)]
 struct Batch {
-    id: AskId,
+    id: RequestId,
     end: u64,
     commit: Option<u64>,
     has_marks: bool,
@@ -42,7 +42,7 @@ struct Batch {
 struct Run {
     rig: Rig,
     takes_short_path: bool,
-    in_flight: Vec<VecDeque<(ReplicaLog, AskId, Answered)>>,
+    in_flight: Vec<VecDeque<(ReplicaLog, RequestId, Answered)>>,
     batches: Vec<Batch>,
     streamed: usize,
 }
@@ -93,7 +93,7 @@ impl Run {
         self.in_flight[place].push_back((log, id, answer));
     }
 
-    fn stream(&mut self, follower: FollowerIdx) -> Option<(ReplicaLog, AskId, Answered)> {
+    fn stream(&mut self, follower: FollowerIdx) -> Option<(ReplicaLog, RequestId, Answered)> {
         let Lead { leader, now, .. } = &mut self.rig.lead;
         let from = leader
             .streams_from(follower)
@@ -112,19 +112,19 @@ impl Run {
         Some((MAIN, id, ok(end)))
     }
 
-    fn ask(&mut self, follower: FollowerIdx) -> Option<(ReplicaLog, AskId, Answered)> {
-        let (log, Asked { id, ask }) = self.rig.lead.ask(follower)?;
+    fn ask(&mut self, follower: FollowerIdx) -> Option<(ReplicaLog, RequestId, Answered)> {
+        let (log, NumberedRequest { id, request }) = self.rig.lead.ask(follower)?;
         let at = usize::from(log != MAIN);
         let synced = self.rig.synced[at];
         let replica = &mut self.rig.replicas[usize::from(follower.0)][at];
-        let answer = match ask {
-            Ask::Status { .. } => Answered::Status(*replica),
-            Ask::Probe { at } => {
+        let answer = match request {
+            Request::Status { .. } => Answered::Status(*replica),
+            Request::Probe { at } => {
                 let durable = replica.tail.min(at.0);
                 self.send_batch(follower, log, id, at.0..at.0);
                 ok(durable)
             }
-            Ask::Fetch {
+            Request::Fetch {
                 from, max_records, ..
             } => {
                 let end = synced.min(from.0 + u64::from(max_records));
@@ -137,7 +137,7 @@ impl Run {
                 self.send_batch(follower, log, id, from.0..end);
                 ok(end)
             }
-            Ask::Rebuild { base } | Ask::Bootstrap { base } | Ask::Trim { base } => {
+            Request::Rebuild { base } | Request::Bootstrap { base } | Request::Trim { base } => {
                 *replica = ReplicaStatus::default();
                 ok(base.0)
             }
@@ -150,7 +150,7 @@ impl Run {
         &mut self,
         follower: FollowerIdx,
         log: ReplicaLog,
-        id: AskId,
+        id: RequestId,
         records: std::ops::Range<u64>,
     ) {
         let leader = &mut self.rig.lead.leader;

@@ -3,23 +3,15 @@
 use felix_uring_protocol::wire::internal::Payloads;
 
 use super::*;
-use crate::replication::types::{ReplicaStatus, ReplicateBody};
+use crate::replication::types::ReplicateBody;
 
 fn unverified(start: u64, tail: u64) -> Lead {
     Lead::unverified(spec(2, true), &[main_log(0, start, tail)])
 }
 
-fn holds(generation: u64, tail: u64) -> Answered {
-    Answered::Status(ReplicaStatus {
-        tail,
-        generation: Some(Generation(generation)),
-        ..ReplicaStatus::default()
-    })
-}
-
 fn answer_status(lead: &mut Lead, follower: FollowerIdx, confirm: bool, answer: Answered) {
     let asked = lead.ask_main(follower).unwrap();
-    assert_eq!(asked.ask, Ask::Status { confirm });
+    assert_eq!(asked.request, Request::Status { confirm });
     lead.answer(follower, asked.id, answer);
 }
 
@@ -35,14 +27,17 @@ fn promoted() -> Lead {
     lead.pass(Duration::from_secs(1));
     lead.leader.on_recorded(true);
     lead.answer_probe(B, ok(10));
-    assert_eq!((lead.leader.is_open(), lead.leader.mark()), (true, None));
+    assert_eq!(
+        (lead.leader.is_open(), lead.leader.commit_offset()),
+        (true, None)
+    );
     answer_status(&mut lead, B, true, holds(3, 10));
     lead
 }
 
 #[test]
 fn inherited_records_commit_once_a_majority_holds_them_under_the_new_generation() {
-    assert_eq!(promoted().leader.mark(), Some(10));
+    assert_eq!(promoted().leader.commit_offset(), Some(10));
 }
 
 #[test]
@@ -66,7 +61,7 @@ fn an_idle_follower_is_told_the_commit_offset_once_and_an_older_one_goes_without
         assert_eq!(lead.ask(B), None, "a batch may come yet");
         lead.pass(lead.wait(B));
         let asked = lead.ask_main(B).unwrap();
-        assert_eq!((asked.ask, commit(&mut lead)), (probe(10), Some(10)));
+        assert_eq!((asked.request, commit(&mut lead)), (probe(10), Some(10)));
         lead.answer(B, asked.id, answer);
         assert_eq!((lead.ask(B), lead.leader.next_deadline()), (None, None));
         assert_eq!(lead.cursor(B).halted(), None);
@@ -150,14 +145,14 @@ fn answer_all(lead: &mut Lead, follower: FollowerIdx, logs: &[LogStart]) -> Vec<
             return probed;
         };
         let state = &logs.iter().find(|it| it.log == log).unwrap().state;
-        let answer = match asked.ask {
-            Ask::Status { .. } => Answered::Status(ReplicaStatus {
+        let answer = match asked.request {
+            Request::Status { .. } => Answered::Status(ReplicaStatus {
                 base: state.base,
                 tail: state.tail,
                 generation: Some(Generation(1)),
                 ..ReplicaStatus::default()
             }),
-            Ask::Probe { .. } => {
+            Request::Probe { .. } => {
                 probed.push(log);
                 ok(state.tail)
             }

@@ -401,9 +401,9 @@ impl ShardLeader {
     }
 
     /// The commit offset of the shard's log at index `at`. With a catalog file the logs of groups have none.
-    pub fn commit_offset(&self, at: usize) -> Option<u64> {
+    pub fn commit_offset_of(&self, at: usize) -> Option<u64> {
         match (at, &self.counter_quorum) {
-            (0, _) => self.mark.get(),
+            (0, _) => self.commit_offset.get(),
             (_, Some(counters)) => counters.committed,
             (_, None) => Some(self.in_sync.as_ref()?.committed?[at]),
         }

@@ -77,7 +77,7 @@ impl ShardLeader {
         let set = self.in_sync.as_deref_mut()?;
         let commit = set.review_steady(main, self.spec.generation, now)?;
         let followers = set.minimum;
-        if self.mark.get() < Some(commit) {
+        if self.commit_offset.get() < Some(commit) {
             self.release_on(commit, followers);
         }
         Some(())
