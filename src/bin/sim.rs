@@ -13,7 +13,7 @@ use std::sync::{Once, mpsc};
 use std::time::Instant;
 
 use clap::Parser;
-use clap::builder::{PossibleValue, PossibleValuesParser};
+use clap::builder::PossibleValuesParser;
 use felix_uring_sim::seeds::kept_seeds;
 use felix_uring_sim::{
     SeedReport, keep_panics_for_reports, profile_names, run_etcd_seed, run_profile, run_scenario,
@@ -56,7 +56,7 @@ struct Args {
     #[arg(long)]
     check_determinism: bool,
     /// Run this scripted scenario; the seed varies its timing.
-    #[arg(long, conflicts_with = "unsafe_promotion", value_parser = scenario_names())]
+    #[arg(long, conflicts_with = "unsafe_promotion", value_parser = PossibleValuesParser::new(scenario_names()))]
     scenario: Option<String>,
     /// Where the catalog is. With etcd, brokers fail over by themselves.
     #[arg(long, default_value = "file", value_parser = ["file", "etcd"], conflicts_with_all = ["scenario", "unsafe_promotion"])]

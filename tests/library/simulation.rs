@@ -7,7 +7,7 @@ use std::process::Command;
 
 use felix_uring_sim::check::readings::ReadingCounts;
 use felix_uring_sim::seeds::kept_seeds;
-use felix_uring_sim::{keep_panics_for_reports, run_scenario, run_seed};
+use felix_uring_sim::{keep_panics_for_reports, run_seed};
 use serde_json::Value;
 
 const SEEDS: u64 = 100;

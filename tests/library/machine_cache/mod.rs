@@ -1,5 +1,5 @@
 //! Compares the *indexes*, a cache shard's values and counters in memory, with plain maps, under random writes,
-//! failures, evictions, expiries and clock changes. An index is also rebuilt from every prefix of the log.
+//! failures, evictions and expiries. An index is also rebuilt from every prefix of the log.
 
 mod counters;
 mod times;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use felix_uring_machines::cache::record::ValueRecord;
 use felix_uring_machines::cache::{
-    Applied, CacheIndex, CounterIndex, Lookup, Overflow, OwnerClock, StagedAdd, StagedWrite,
+    Applied, CacheIndex, CounterIndex, Lookup, Overflow, StagedAdd, StagedWrite,
 };
 use proptest::prelude::*;
 

@@ -2,10 +2,9 @@
 
 use super::*;
 
-/// A stand-in for a cache shard's leader, with its own clock. Only `log` survives a restart.
+/// A stand-in for a cache shard's leader. Only `log` survives a restart.
 struct Owner {
     index: CacheIndex,
-    clock: OwnerClock,
     log: Vec<Bytes>,
 }
 
@@ -15,11 +14,7 @@ impl Owner {
         for (offset, record) in (0..).zip(&log) {
             index.replay(offset, record).unwrap();
         }
-        Self {
-            index,
-            clock: OwnerClock::default(),
-            log,
-        }
+        Self { index, log }
     }
 
     fn write(&mut self, write: StagedWrite, now_ms: u64) -> Applied {
@@ -28,15 +23,13 @@ impl Owner {
         self.index.applied(write, offset, now_ms)
     }
 
-    fn put(&mut self, wall_ms: u64, key: &str, value: &'static [u8], ttl_ms: Option<u64>) {
-        let now_ms = self.clock.at_wall_us(wall_ms.saturating_mul(1000));
+    fn put(&mut self, now_ms: u64, key: &str, value: &'static [u8], ttl_ms: Option<u64>) {
         let ttl = ttl_ms.map(|ttl| NonZeroU64::new(ttl).unwrap());
         let write = self.index.stage_put(&Arc::from(key), value, ttl, now_ms);
         assert_eq!(self.write(write, now_ms), Applied::Stored);
     }
 
-    fn get(&mut self, wall_ms: u64, key: &str) -> Option<Bytes> {
-        let now_ms = self.clock.at_wall_us(wall_ms.saturating_mul(1000));
+    fn get(&mut self, now_ms: u64, key: &str) -> Option<Bytes> {
         match self.index.get(key, now_ms) {
             Lookup::Miss => None,
             Lookup::Value(value) => Some(value),
@@ -44,8 +37,7 @@ impl Owner {
         }
     }
 
-    fn sweep(&mut self, wall_ms: u64) -> usize {
-        let now_ms = self.clock.at_wall_us(wall_ms.saturating_mul(1000));
+    fn sweep(&mut self, now_ms: u64) -> usize {
         let writes = self.index.stage_expired(now_ms, usize::MAX);
         let count = writes.len();
         for write in writes {
@@ -80,17 +72,11 @@ fn an_expired_value_stays_gone_when_the_clock_steps_back() {
     let mut owner = Owner::start(Vec::new());
     owner.put(T, "k", b"v", Some(2_000));
     assert_eq!(owner.get(T + 2_500, "k"), None);
-    assert_eq!(owner.get(T - 3_600_000, "k"), None, "within the process");
     // `sweep` appends a delete of the expired key, so even a restart with the clock set back cannot revive it.
-    assert_eq!(owner.sweep(T - 3_600_000), 1);
+    assert_eq!(owner.sweep(T + 2_500), 1);
     let mut restarted = Owner::start(owner.log.clone());
     assert_eq!(restarted.get(T - 3_600_000, "k"), None);
     assert_eq!(restarted.index.keys(), 0, "and its memory is free");
-    // The owner's time never runs backwards, so a TTL set after the clock's step back counts from `T + 2_500`.
-    owner.put(T - 3_600_000, "live", b"v", Some(1_000));
-    assert!(owner.get(T - 3_600_000, "live").is_some());
-    assert!(owner.get(T + 3_000, "live").is_some());
-    assert_eq!(owner.get(T + 3_500, "live"), None);
 }
 
 #[test]

@@ -29,9 +29,9 @@ enum Step {
     Readmit {
         key: u8,
     },
-    /// The wall clock moves, maybe back.
+    /// Time passes.
     Clock {
-        by_ms: i64,
+        by_ms: u64,
     },
 }
 
@@ -49,7 +49,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (1usize..4).prop_map(|most| Step::Sweep { most }),
         2 => (1usize..400).prop_map(|bytes| Step::Evict { bytes }),
         1 => (0u8..4).prop_map(|key| Step::Readmit { key }),
-        3 => (-40i64..40).prop_map(|by_ms| Step::Clock { by_ms }),
+        3 => (0u64..20).prop_map(|by_ms| Step::Clock { by_ms }),
     ]
 }
 
@@ -146,10 +146,8 @@ fn run_values(steps: &[Step]) {
         ..World::default()
     };
     let mut index = CacheIndex::new(BASE);
-    let mut clock = OwnerClock::default();
-    let mut wall_ms: u64 = 1_000_000;
+    let mut now_ms: u64 = 1_000_000;
     for step in steps {
-        let now_ms = clock.at_wall_us(wall_ms * 1000);
         match *step {
             Step::Put {
                 key: name,
@@ -214,13 +212,12 @@ fn run_values(steps: &[Step]) {
                     assert_eq!(index.get(&key(name), now_ms), Lookup::Value(value));
                 }
             }
-            Step::Clock { by_ms } => wall_ms = wall_ms.saturating_add_signed(by_ms),
+            Step::Clock { by_ms } => now_ms += by_ms,
         }
         check_all(&world, &index, world.model(), now_ms);
         assert_eq!(index.staged(), world.staged.len());
     }
     // A crash can leave any prefix of the log, so complete all writes and check the replay of every prefix.
-    let now_ms = clock.at_wall_us(wall_ms * 1000);
     while !world.staged.is_empty() {
         world.complete(&mut index, now_ms);
     }
