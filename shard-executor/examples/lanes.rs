@@ -172,14 +172,14 @@ fn stream(options: &Options) -> (f64, f64) {
         options,
         0,
         |mut port| async move {
+            let mut wakes = 0;
             for value in 0..STREAM_ITEMS {
-                send(&mut port, 1, value).await;
+                wakes += send(&mut port, 1, value).await;
                 if value % WAKE_EVERY == 0 {
-                    port.flush_wakes();
+                    wakes += port.flush_wakes();
                 }
             }
-            port.flush_wakes();
-            receive(&mut port).await
+            wakes + port.flush_wakes()
         },
         |mut port| async move {
             let mut expected = 0;
@@ -191,9 +191,6 @@ fn stream(options: &Options) -> (f64, f64) {
                 });
                 rt::yield_if_needed().await;
             }
-            let (wakes, _) = port.wakes_received();
-            send(&mut port, 0, wakes).await;
-            port.flush_wakes();
         },
     );
     let items = STREAM_ITEMS as f64;
@@ -236,7 +233,7 @@ fn busy_delivery(options: &Options, preempt_ms: u64) -> Vec<Duration> {
     let sender = spawn_core(spec(0), move || async move {
         for _ in 0..MESSAGES {
             rt::sleep(Duration::from_millis(7)).await;
-            near.try_send(1, Instant::now()).expect("room");
+            near.try_queue(1, Instant::now()).expect("room");
             near.flush_wakes();
         }
     })
@@ -298,13 +295,16 @@ where
     result
 }
 
-async fn send(port: &mut MeshPort<u64>, to: usize, mut value: u64) {
-    while let Err(refused) = port.try_send(to, value) {
+/// Returns how often it woke the receiver to make room.
+async fn send(port: &mut MeshPort<u64>, to: usize, mut value: u64) -> usize {
+    let mut wakes = 0;
+    while let Err(refused) = port.try_queue(to, value) {
         value = refused.value;
-        port.flush_wakes();
+        wakes += port.flush_wakes();
         // The receiver needs its turn, on a machine where both may share a CPU too.
         rt::yield_if_needed().await;
     }
+    wakes
 }
 
 async fn receive(port: &mut MeshPort<u64>) -> u64 {

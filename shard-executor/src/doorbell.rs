@@ -6,7 +6,7 @@
 //! the sender writes the queue, then fences, then reads `parked`. In every interleaving either the
 //! receiver sees the item or the sender sees `parked`.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::task::Context;
 
 use atomic_waker::AtomicWaker;
@@ -18,8 +18,6 @@ use atomic_waker::AtomicWaker;
 pub(crate) struct Doorbell {
     parked: AtomicBool,
     waker: AtomicWaker,
-    wakes: AtomicU64,
-    wakes_saved: AtomicU64,
 }
 
 impl Doorbell {
@@ -29,11 +27,9 @@ impl Doorbell {
         fence(Ordering::SeqCst);
         // The plain load keeps the common case (receiver awake) free of a locked instruction.
         if self.parked.load(Ordering::Relaxed) && self.parked.swap(false, Ordering::AcqRel) {
-            self.wakes.fetch_add(1, Ordering::Relaxed);
             self.waker.wake();
             true
         } else {
-            self.wakes_saved.fetch_add(1, Ordering::Relaxed);
             false
         }
     }
@@ -49,14 +45,5 @@ impl Doorbell {
     /// Receiver side: withdraws the announcement of sleep.
     pub(crate) fn unpark(&self) {
         self.parked.store(false, Ordering::Relaxed);
-    }
-
-    pub(crate) fn wakes(&self) -> u64 {
-        self.wakes.load(Ordering::Relaxed)
-    }
-
-    /// Calls of `ring` that needed no wake, because the receiver was awake.
-    pub(crate) fn wakes_saved(&self) -> u64 {
-        self.wakes_saved.load(Ordering::Relaxed)
     }
 }

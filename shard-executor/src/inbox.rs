@@ -6,21 +6,12 @@
 //! Invariants: bounded; a full or closed inbox hands the item back; every accepted item wakes the
 //! receiver if it sleeps.
 
-use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
-use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
+use crossbeam_channel::{Receiver, Sender, bounded};
 
 use crate::doorbell::Doorbell;
-
-#[derive(Default)]
-struct Shared {
-    bell: Doorbell,
-    sent: AtomicU64,
-    full: AtomicU64,
-}
 
 /// The item could not be placed; it is handed back.
 #[derive(Debug, thiserror::Error)]
@@ -32,39 +23,17 @@ pub struct InboxFull<T> {
     pub closed: bool,
 }
 
-/// Figures of one inbox.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct InboxCounters {
-    /// Items accepted.
-    pub sent: u64,
-    /// Items handed back because the inbox was full or closed.
-    pub full: u64,
-    /// Wakes sent to a sleeping receiver.
-    pub wakes: u64,
-}
-
-/// Wakes the receiver when dropped, since it may be waiting for an item that can no longer come.
-struct RingOnDrop(Arc<Shared>);
-
-impl Drop for RingOnDrop {
-    fn drop(&mut self) {
-        self.0.bell.ring();
-    }
-}
-
 /// Sending half: cloneable, usable from any thread.
 pub struct InboxSender<T> {
     queue: Sender<T>,
-    // Declared after the queue, so that it is dropped after it. If woken earlier, the receiver could find the queue
-    // still open and go back to sleep forever.
-    shared: RingOnDrop,
+    bell: Arc<Doorbell>,
 }
 
 impl<T> Clone for InboxSender<T> {
     fn clone(&self) -> Self {
         Self {
             queue: self.queue.clone(),
-            shared: RingOnDrop(self.shared.0.clone()),
+            bell: self.bell.clone(),
         }
     }
 }
@@ -72,19 +41,19 @@ impl<T> Clone for InboxSender<T> {
 /// Receiving half: moved into the core that owns it.
 pub struct Inbox<T> {
     queue: Receiver<T>,
-    shared: Arc<Shared>,
+    bell: Arc<Doorbell>,
 }
 
 /// A new inbox that holds at most `capacity` items (at least one).
 pub fn inbox<T: Send>(capacity: usize) -> (InboxSender<T>, Inbox<T>) {
     let (tx, rx) = bounded(capacity.max(1));
-    let shared = Arc::new(Shared::default());
+    let bell = Arc::new(Doorbell::default());
     (
         InboxSender {
             queue: tx,
-            shared: RingOnDrop(shared.clone()),
+            bell: bell.clone(),
         },
-        Inbox { queue: rx, shared },
+        Inbox { queue: rx, bell },
     )
 }
 
@@ -96,27 +65,12 @@ impl<T> InboxSender<T> {
 
     /// Places one item and wakes the core if it sleeps; never blocks.
     pub fn try_send(&self, value: T) -> Result<(), InboxFull<T>> {
-        match self.queue.try_send(value) {
-            Ok(()) => {
-                self.shared.0.sent.fetch_add(1, Ordering::Relaxed);
-                self.shared.0.bell.ring();
-                Ok(())
-            }
-            Err(error) => {
-                self.shared.0.full.fetch_add(1, Ordering::Relaxed);
-                let (closed, value) = (error.is_disconnected(), error.into_inner());
-                Err(InboxFull { value, closed })
-            }
-        }
-    }
-
-    /// Figures so far.
-    pub fn counters(&self) -> InboxCounters {
-        InboxCounters {
-            sent: self.shared.0.sent.load(Ordering::Relaxed),
-            full: self.shared.0.full.load(Ordering::Relaxed),
-            wakes: self.shared.0.bell.wakes(),
-        }
+        self.queue.try_send(value).map_err(|error| InboxFull {
+            closed: error.is_disconnected(),
+            value: error.into_inner(),
+        })?;
+        self.bell.ring();
+        Ok(())
     }
 }
 
@@ -134,36 +88,11 @@ impl<T> Inbox<T> {
         if !self.queue.is_empty() {
             return Poll::Ready(());
         }
-        self.shared.bell.park(cx);
+        self.bell.park(cx);
         if self.queue.is_empty() {
             return Poll::Pending;
         }
-        self.shared.bell.unpark();
+        self.bell.unpark();
         Poll::Ready(())
-    }
-
-    /// Waits for the next item; `None` when every sender is gone and the inbox is empty.
-    pub async fn recv(&mut self) -> Option<T> {
-        poll_fn(|cx| self.poll_recv(cx)).await
-    }
-
-    fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Option<T>> {
-        for look in 0..2 {
-            match self.queue.try_recv() {
-                Ok(value) => {
-                    self.shared.bell.unpark();
-                    return Poll::Ready(Some(value));
-                }
-                Err(TryRecvError::Disconnected) => return Poll::Ready(None),
-                Err(TryRecvError::Empty) if look == 0 => self.shared.bell.park(cx),
-                Err(TryRecvError::Empty) => {}
-            }
-        }
-        Poll::Pending
-    }
-
-    /// Items waiting now.
-    pub fn depth(&self) -> usize {
-        self.queue.len()
     }
 }

@@ -9,7 +9,7 @@
 //!
 //! Invariants:
 //! * A lane belongs to one ordered pair of cores: items on it arrive in the order sent.
-//! * No queue here is unbounded; a full one hands the item back to the sender and is counted.
+//! * No queue here is unbounded; a full one hands the item back to the sender.
 //! * A sleeping receiver is always woken after [`mesh::MeshPort::flush_wakes`]; no wake can fall
 //!   between its last look at the lanes and its going to sleep.
 //!
@@ -34,7 +34,7 @@
 //!     received
 //! });
 //!
-//! assert!(first.try_send(1, 42).is_ok());
+//! assert!(first.try_queue(1, 42).is_ok());
 //! first.flush_wakes();
 //! assert_eq!(core.unwrap().join().unwrap(), [(0, 42)]);
 //! ```
@@ -55,11 +55,9 @@ pub mod stall;
 pub mod topology;
 
 pub use inbox::{Inbox, InboxFull, InboxSender, inbox};
-#[doc(hidden)]
 pub use membarrier::register_membarrier;
 pub use mesh::{LaneFull, Mesh, MeshPort};
 pub use panic_exit::install_panic_exit;
 pub use signal::Signal;
-#[doc(hidden)]
 pub use small_pages::SmallIoPages;
 pub use stall::{Heartbeat, StallMonitor};

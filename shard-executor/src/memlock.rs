@@ -9,7 +9,7 @@
 pub const EXECUTOR_MINIMUM_BYTES: u64 = 512 * 1024;
 
 /// I/O memory of one executor: the least that glommio registers. No record passes through it.
-pub const DEFAULT_IO_MEMORY_BYTES: usize = 64 * 1024;
+pub(crate) const IO_MEMORY_BYTES: usize = 64 * 1024;
 
 /// Submission entries of each of glommio's rings, which carry only its own timers.
 pub(crate) const GLOMMIO_RING_DEPTH: usize = 8;
@@ -17,8 +17,8 @@ pub(crate) const GLOMMIO_RING_DEPTH: usize = 8;
 const RINGS_PER_EXECUTOR: u64 = 3;
 
 /// Bytes that `executors` cores of one process lock, as an upper bound, when the ring of their reactor has
-/// `ring_depth` entries. The second argument has no effect.
-pub fn required_bytes(executors: usize, _io_memory_bytes: usize, ring_depth: usize) -> u64 {
+/// `ring_depth` entries.
+pub fn required_bytes(executors: usize, ring_depth: usize) -> u64 {
     // SAFETY: the call takes no pointers.
     let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
     let per_executor = executor_bytes(ring_depth, u64::try_from(page_bytes).unwrap_or(4096));
@@ -26,7 +26,7 @@ pub fn required_bytes(executors: usize, _io_memory_bytes: usize, ring_depth: usi
 }
 
 fn executor_bytes(ring_depth: usize, page_bytes: u64) -> u64 {
-    let glommio_ring = DEFAULT_IO_MEMORY_BYTES as u64 + ring_bytes(GLOMMIO_RING_DEPTH, page_bytes);
+    let glommio_ring = IO_MEMORY_BYTES as u64 + ring_bytes(GLOMMIO_RING_DEPTH, page_bytes);
     RINGS_PER_EXECUTOR * glommio_ring + ring_bytes(ring_depth, page_bytes)
 }
 
@@ -67,8 +67,8 @@ mod tests {
 
     #[test]
     fn never_below_the_executors_own_minimum() {
-        assert_eq!(required_bytes(0, 0, 1), EXECUTOR_MINIMUM_BYTES);
-        assert_eq!(required_bytes(1, 0, 1), EXECUTOR_MINIMUM_BYTES);
-        assert!(required_bytes(1, 0, 4096) > EXECUTOR_MINIMUM_BYTES);
+        assert_eq!(required_bytes(0, 1), EXECUTOR_MINIMUM_BYTES);
+        assert_eq!(required_bytes(1, 1), EXECUTOR_MINIMUM_BYTES);
+        assert!(required_bytes(1, 4096) > EXECUTOR_MINIMUM_BYTES);
     }
 }

@@ -8,7 +8,7 @@
 //! * A lane never holds more than its capacity, and its memory follows the items that it holds.
 //! * A core looks only at lanes that hold items: a sender that finds its lane empty announces it, and the
 //!   receiver keeps the lane in its rotation until it has emptied it.
-//! * Wakes are batched: [`MeshPort::try_send`] wakes nobody, [`MeshPort::flush_wakes`] sends at
+//! * Wakes are batched: [`MeshPort::try_queue`] wakes nobody, [`MeshPort::flush_wakes`] sends at
 //!   most one wake to each core that got items and sleeps. Call it once at the end of every turn
 //!   that sent something.
 //!
@@ -36,43 +36,6 @@ pub struct LaneFull<T> {
     pub to: usize,
     /// The receiving core is gone; a retry is pointless.
     pub closed: bool,
-}
-
-/// Live counters of one port; written by its core, readable from any thread.
-#[derive(Debug, Default)]
-pub struct MeshCounters {
-    sent: AtomicU64,
-    full: AtomicU64,
-    received: AtomicU64,
-    deepest: AtomicU64,
-}
-
-impl MeshCounters {
-    /// Items this core placed on lanes.
-    pub fn sent(&self) -> u64 {
-        self.sent.load(Ordering::Relaxed)
-    }
-
-    /// Items handed back to this core because a lane was full or closed.
-    pub fn full(&self) -> u64 {
-        self.full.load(Ordering::Relaxed)
-    }
-
-    /// Items this core took from its lanes.
-    pub fn received(&self) -> u64 {
-        self.received.load(Ordering::Relaxed)
-    }
-
-    /// The largest number of items this core ever saw waiting at the start of a drain.
-    pub fn deepest(&self) -> u64 {
-        self.deepest.load(Ordering::Relaxed)
-    }
-}
-
-/// Each counter has one writer, its core, so it needs no locked instruction.
-fn add(counter: &AtomicU64, count: u64) {
-    let value = counter.load(Ordering::Relaxed).wrapping_add(count);
-    counter.store(value, Ordering::Relaxed);
 }
 
 /// Keeps what different cores write in different cache lines. Some ARM processors have lines of 128 bytes, and x86
@@ -174,7 +137,6 @@ impl<T: Send> Mesh<T> {
                 unrung: Vec::new(),
                 is_unrung: vec![false; cores],
                 batches: vec![Batch::default(); cores],
-                counters: Arc::new(MeshCounters::default()),
             })
             .collect()
     }
@@ -193,40 +155,22 @@ pub struct MeshPort<T> {
     unrung: Vec<usize>,
     is_unrung: Vec<bool>,
     batches: Vec<Batch>,
-    counters: Arc<MeshCounters>,
 }
 
 impl<T> MeshPort<T> {
-    /// The core this port belongs to.
-    pub fn core(&self) -> usize {
-        self.core
-    }
-
-    /// How many cores the mesh has.
-    pub fn cores(&self) -> usize {
-        self.to.len()
-    }
-
-    /// Places one item on the lane to core `to`; never blocks and wakes nobody yet.
+    /// Places one item on the lane to core `to`; never blocks and wakes nobody yet. The receiver gets the items in
+    /// batches: when 32 are together, and at [`Self::flush_wakes`]. The cache lines that both cores write then move
+    /// once for each batch.
     ///
     /// # Panics
     /// When there is no core `to`: that number never comes from outside the process.
-    pub fn try_send(&mut self, to: usize, value: T) -> Result<(), LaneFull<T>> {
-        self.try_queue(to, value)?;
-        self.hand_over(to);
-        Ok(())
-    }
-
-    /// Like [`Self::try_send`], but the receiver gets the items in batches: when 32 are together, and at
-    /// [`Self::flush_wakes`]. The cache lines that both cores write then move once for each batch.
     pub fn try_queue(&mut self, to: usize, value: T) -> Result<(), LaneFull<T>> {
         if self.batches[to].items == 0 {
-            self.batches[to].depth = self.depth_to(to);
+            self.batches[to].depth = self.arrivals[to].queued(self.core);
         }
         let Batch { items, depth } = self.batches[to];
         let closed = self.to[to].is_closed();
         if closed || depth + items >= self.capacity {
-            add(&self.counters.full, 1);
             return Err(LaneFull { value, to, closed });
         }
         self.to[to].push(value);
@@ -234,7 +178,6 @@ impl<T> MeshPort<T> {
         if items + 1 == LANE_QUANTUM {
             self.hand_over(to);
         }
-        add(&self.counters.sent, 1);
         if !std::mem::replace(&mut self.is_unrung[to], true) {
             self.unrung.push(to);
         }
@@ -265,11 +208,6 @@ impl<T> MeshPort<T> {
     pub fn drain(&mut self, max: usize, mut on_item: impl FnMut(usize, T)) -> usize {
         let arrivals = &self.arrivals[self.core];
         arrivals.take_announced(&mut self.rotation);
-        let depth = self.rotation.iter().map(|from| arrivals.queued(*from));
-        let depth = depth.sum::<usize>() as u64;
-        if depth > self.counters.deepest() {
-            self.counters.deepest.store(depth, Ordering::Relaxed);
-        }
         let mut taken = 0;
         while taken < max {
             let Some(from) = self.rotation.pop_front() else {
@@ -288,7 +226,6 @@ impl<T> MeshPort<T> {
                 self.rotation.push_back(from);
             }
         }
-        add(&self.counters.received, taken as u64);
         taken
     }
 
@@ -310,28 +247,6 @@ impl<T> MeshPort<T> {
     /// Whether an item waits for this core.
     pub fn is_readable(&self) -> bool {
         !self.rotation.is_empty() || self.arrivals[self.core].has_announced()
-    }
-
-    /// Items waiting for this core now.
-    pub fn depth(&self) -> usize {
-        let arrivals = &self.arrivals[self.core];
-        (0..self.cores()).map(|from| arrivals.queued(from)).sum()
-    }
-
-    /// Items waiting on the lane from this core to `to`.
-    pub fn depth_to(&self, to: usize) -> usize {
-        self.arrivals[to].queued(self.core) + self.batches[to].items
-    }
-
-    /// The live counters of this port.
-    pub fn counters(&self) -> Arc<MeshCounters> {
-        self.counters.clone()
-    }
-
-    /// The number of wakes that this core received, and the number that were skipped because it was awake.
-    pub fn wakes_received(&self) -> (u64, u64) {
-        let bell = &self.arrivals[self.core].bell;
-        (bell.wakes(), bell.wakes_saved())
     }
 }
 

@@ -15,7 +15,6 @@ use std::task::{Context, Poll, Waker};
 struct State {
     set: Cell<bool>,
     waker: RefCell<Option<Waker>>,
-    sets: Cell<u64>,
 }
 
 /// A cloneable handle on one event of one core. All clones are the same event.
@@ -30,7 +29,6 @@ impl Signal {
 
     /// Sets the event and wakes the waiting task. Setting a set signal again costs no wake.
     pub fn set(&self) {
-        self.0.sets.set(self.0.sets.get() + 1);
         if self.0.set.replace(true) {
             return;
         }
@@ -68,11 +66,6 @@ impl Signal {
     pub async fn wait_take(&self) {
         poll_fn(|cx| self.poll_wait(cx)).await;
         self.take();
-    }
-
-    /// How often [`Signal::set`] was called.
-    pub fn sets(&self) -> u64 {
-        self.0.sets.get()
     }
 }
 
@@ -125,7 +118,6 @@ mod tests {
         twin.set();
         assert_eq!(first.0.load(Ordering::Relaxed), 0);
         assert_eq!(second.0.load(Ordering::Relaxed), 1);
-        assert_eq!(signal.sets(), 2);
         assert!(signal.is_set());
     }
 }

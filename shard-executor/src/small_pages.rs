@@ -6,7 +6,7 @@
 use std::alloc::{GlobalAlloc, Layout};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::memlock::DEFAULT_IO_MEMORY_BYTES;
+use crate::memlock::IO_MEMORY_BYTES;
 
 /// The alignment of glommio's I/O memory.
 const IO_MEMORY_ALIGN: usize = 4096;
@@ -61,7 +61,7 @@ impl<A: GlobalAlloc> SmallIoPages<A> {
 unsafe impl<A: GlobalAlloc> GlobalAlloc for SmallIoPages<A> {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        if layout.align() == IO_MEMORY_ALIGN && layout.size() == DEFAULT_IO_MEMORY_BYTES {
+        if layout.align() == IO_MEMORY_ALIGN && layout.size() == IO_MEMORY_BYTES {
             return unsafe { self.alloc_io_memory(layout) };
         }
         unsafe { self.0.alloc(layout) }

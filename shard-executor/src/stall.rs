@@ -156,7 +156,8 @@ impl StallWatch {
     }
 
     /// The cores that were stalled at the last tick.
-    pub fn stalled(&self) -> impl Iterator<Item = usize> + '_ {
+    #[cfg(test)]
+    pub(crate) fn stalled(&self) -> impl Iterator<Item = usize> + '_ {
         self.watched.iter().filter(|w| w.stalled).map(|w| w.core)
     }
 }
@@ -189,7 +190,6 @@ impl Watched {
 pub struct StallMonitor {
     stop: SyncSender<()>,
     thread: Option<JoinHandle<()>>,
-    stalls: Arc<AtomicU64>,
 }
 
 impl StallMonitor {
@@ -200,8 +200,6 @@ impl StallMonitor {
         mut on_event: impl FnMut(StallEvent) + Send + 'static,
     ) -> std::io::Result<Self> {
         let (stop, stopped) = sync_channel::<()>(1);
-        let stalls = Arc::new(AtomicU64::new(0));
-        let counted = stalls.clone();
         let period = (threshold / 4).max(Duration::from_millis(1));
         let thread = std::thread::Builder::new()
             .name("stall-monitor".into())
@@ -209,7 +207,7 @@ impl StallMonitor {
                 let mut watch = StallWatch::new(threshold, Instant::now(), cores.clone());
                 while stopped.recv_timeout(period) == Err(RecvTimeoutError::Timeout) {
                     watch.on_tick(Instant::now(), |event| {
-                        log(event, &counted, &cores);
+                        log(event, &cores);
                         on_event(event);
                     });
                 }
@@ -217,20 +215,13 @@ impl StallMonitor {
         Ok(Self {
             stop,
             thread: Some(thread),
-            stalls,
         })
-    }
-
-    /// Stalls seen so far.
-    pub fn stalls(&self) -> u64 {
-        self.stalls.load(Ordering::Relaxed)
     }
 }
 
-fn log(event: StallEvent, stalls: &AtomicU64, cores: &[(usize, Arc<Heartbeat>)]) {
+fn log(event: StallEvent, cores: &[(usize, Arc<Heartbeat>)]) {
     match event {
         StallEvent::Stalled { core, silent_for } => {
-            stalls.fetch_add(1, Ordering::Relaxed);
             let stalled = cores.iter().find(|(index, _)| *index == core);
             let operation = stalled.and_then(|(_, heartbeat)| heartbeat.operation());
             tracing::warn!(
@@ -352,12 +343,11 @@ mod tests {
     fn the_monitor_thread_sees_a_silent_core() {
         let heart = Arc::new(Heartbeat::default());
         let (tx, rx) = sync_channel(8);
-        let monitor = StallMonitor::start(Duration::from_millis(20), vec![(3, heart)], move |e| {
+        let _monitor = StallMonitor::start(Duration::from_millis(20), vec![(3, heart)], move |e| {
             let _ = tx.try_send(e);
         })
         .expect("thread starts");
         let event = rx.recv_timeout(Duration::from_secs(120)).expect("an event");
         assert!(matches!(event, StallEvent::Stalled { core: 3, .. }));
-        assert_eq!(monitor.stalls(), 1);
     }
 }

@@ -18,7 +18,7 @@ fn lanes_hold_memory_only_for_what_they_carry() {
     let unused = heap_bytes() - before;
     assert!(unused < CORES * CORES * 1024, "{unused} bytes");
     for port in &mut ports {
-        (0..CAPACITY).for_each(|_| port.try_send(0, [0; 12]).unwrap());
+        (0..CAPACITY).for_each(|_| port.try_queue(0, [0; 12]).unwrap());
     }
     assert!(heap_bytes() - before > CORES * CAPACITY * 96);
     assert_eq!(ports[0].drain(usize::MAX, |_, _| {}), CORES * CAPACITY);

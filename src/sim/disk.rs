@@ -58,7 +58,6 @@ impl Operation {
 #[derive(Debug)]
 pub struct Done {
     pub key: LogKey,
-    pub token: u64,
     pub change: Change,
     pub is_ok: bool,
 }
@@ -175,11 +174,6 @@ impl Journal {
         // Ignore failed trims, since no acknowledgement depends on a trim.
         let mut of_log = self.failed.iter().filter(|o| o.key == key);
         of_log.any(|o| !matches!(o.change, Change::RaiseBase { .. }))
-    }
-
-    /// Whether changes of this log are in flight.
-    pub fn is_busy(&self, key: LogKey) -> bool {
-        self.pending.iter().any(|operation| operation.key == key)
     }
 
     /// Queues a change, which completes with a later commit group.
@@ -412,7 +406,6 @@ impl Journal {
         }
         Done {
             key,
-            token: operation.token,
             change: operation.change,
             is_ok: result.is_ok(),
         }

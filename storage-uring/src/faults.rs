@@ -106,16 +106,6 @@ impl FaultState {
     }
 }
 
-impl FaultEffect {
-    /// The duration, if this effect is a delay.
-    pub fn delay(self) -> Option<Duration> {
-        match self {
-            Self::DelayMs(ms) => Some(Duration::from_millis(ms)),
-            Self::Error(_) | Self::Short(_) => None,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -75,27 +75,21 @@
 // Some parts of the machine and of recovery are used only by the driver.
 #![cfg_attr(not(feature = "runtime"), allow(dead_code))]
 
-#[doc(hidden)]
 pub mod atomic_file;
 #[cfg(feature = "runtime")]
-#[doc(hidden)]
 pub mod bench;
 mod blocking;
 pub mod config;
 pub mod datadir;
-pub mod dir_probe;
 mod disk_share;
 #[cfg(feature = "runtime")]
 mod driver;
 mod end_marker;
 pub mod error;
-#[doc(hidden)]
 pub mod fair_queue;
 pub mod faults;
-#[doc(hidden)]
 pub mod file_lock;
 pub mod format;
-#[doc(hidden)]
 pub mod index;
 mod known_damage;
 pub mod machine;
@@ -103,29 +97,21 @@ pub mod machine;
 mod model;
 pub mod name;
 pub mod offline;
-#[doc(hidden)]
 pub mod offsets;
 mod own_blocks;
 pub mod recovery;
-#[doc(hidden)]
 pub mod rewrite;
 mod segment_index;
-#[doc(hidden)]
 pub mod segment_pool;
-#[doc(hidden)]
 pub mod sim;
-#[doc(hidden)]
 pub mod slab;
 pub mod stats;
 mod survey;
 mod thread;
-#[doc(hidden)]
 pub mod usage;
-#[doc(hidden)]
 pub mod walk;
 
 pub use config::{SegmentZeros, StorageConfig, SyncMethod};
-pub use dir_probe::{DirProbe, ProbeError, probe};
 #[cfg(feature = "runtime")]
 pub use driver::Storage;
 pub use error::{AppendError, CommitError, LogError, ReadError, StorageError};

@@ -223,11 +223,6 @@ impl Draft {
         unsafe { std::slice::from_raw_parts_mut(slab.start.as_ptr().add(*start), *len) }
     }
 
-    /// The address of the bytes, to pass to the kernel as the buffer of a read.
-    pub fn as_mut_ptr(&mut self) -> *mut u8 {
-        self.bytes_mut().as_mut_ptr()
-    }
-
     /// Number of bytes.
     pub fn len(&self) -> usize {
         self.0.len()

@@ -61,25 +61,8 @@ pub struct StorageStats {
     pub failed_logs: Vec<String>,
 }
 
-impl StorageStats {
-    /// Groups that became durable; each is one synced write.
-    pub fn commits(&self) -> u64 {
-        self.machine.commits
-    }
-
-    /// The mean number of records per durable commit group.
-    pub fn records_per_commit(&self) -> f64 {
-        if self.machine.commits == 0 {
-            0.0
-        } else {
-            self.machine.records as f64 / self.machine.commits as f64
-        }
-    }
-}
-
 /// What keeps a core from creating another segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Shortage {
     /// The file system has less free space than a segment and the reserve.
     Space,
@@ -91,7 +74,6 @@ pub enum Shortage {
 
 /// What the background scrub of one core has done and found since the start.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ScrubStatus {
     /// Bytes read and verified.
     pub bytes: u64,

@@ -257,7 +257,8 @@ impl SegmentTable {
     }
 
     /// Consumes the table and returns its segments, by sequence.
-    pub fn into_segments(self) -> BTreeMap<u64, SegmentUse> {
+    #[cfg(test)]
+    pub(crate) fn into_segments(self) -> BTreeMap<u64, SegmentUse> {
         self.segments
     }
 

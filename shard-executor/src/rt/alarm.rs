@@ -35,11 +35,6 @@ impl Alarm {
         self.deadline = deadline;
     }
 
-    /// The deadline, if set.
-    pub fn deadline(&self) -> Option<Instant> {
-        self.deadline
-    }
-
     /// Ready, and unset, when the deadline has passed; otherwise registers the task.
     /// Pending forever while no deadline is set.
     pub fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<()> {

@@ -1,7 +1,6 @@
 //! Starting and joining the executor of one core.
 
 use std::future::Future;
-use std::path::PathBuf;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
@@ -13,7 +12,7 @@ use glommio::{ExecutorJoinHandle, LocalExecutorBuilder, Placement};
 use super::error::{CoreError, StartError};
 use super::reactor::Reactor;
 use super::wake::tracked;
-use crate::memlock::{self, DEFAULT_IO_MEMORY_BYTES, EXECUTOR_MINIMUM_BYTES, GLOMMIO_RING_DEPTH};
+use crate::memlock::{self, EXECUTOR_MINIMUM_BYTES, GLOMMIO_RING_DEPTH, IO_MEMORY_BYTES};
 use crate::panic_exit::mark_core;
 use crate::small_pages::ExecutorStart;
 use crate::stall::Heartbeat;
@@ -35,34 +34,25 @@ pub struct CoreSpec {
     pub core_index: usize,
     /// The CPU to pin it to; `None` leaves it to the scheduler.
     pub cpu: Option<usize>,
-    /// Has no effect.
-    #[deprecated(since = "0.2.0", note = "no I/O goes through the executor's memory")]
-    pub io_memory_bytes: usize,
     /// Submission entries of the core's io_uring (`--queue-depth`).
     pub ring_depth: usize,
     /// Length of a time slice in ms. A busy core looks for the events of its other tasks at least this often.
     pub preempt_ms: u64,
     /// How long to look for work before sleeping, in us. Only for CPUs the process owns.
     pub spin_us: u64,
-    /// Has no effect.
-    #[deprecated(since = "0.2.0", note = "a core reads no warm-up file")]
-    pub warm_up_file: Option<PathBuf>,
     /// Name of the thread (the kernel shows 15 bytes of it).
     pub name: String,
 }
 
 impl CoreSpec {
     /// Core `core_index` unpinned, with the defaults: depth 128, 1 ms slices, no spin.
-    #[allow(deprecated)]
     pub fn new(core_index: usize) -> Self {
         Self {
             core_index,
             cpu: None,
-            io_memory_bytes: DEFAULT_IO_MEMORY_BYTES,
             ring_depth: 128,
             preempt_ms: 1,
             spin_us: 0,
-            warm_up_file: None,
             name: format!("core{core_index}"),
         }
     }
@@ -215,7 +205,7 @@ fn require_locked_memory(core: usize) -> Result<(), StartError> {
 fn builder(spec: &CoreSpec) -> LocalExecutorBuilder {
     LocalExecutorBuilder::new(Placement::Unbound)
         .name(&spec.name)
-        .io_memory(DEFAULT_IO_MEMORY_BYTES)
+        .io_memory(IO_MEMORY_BYTES)
         .ring_depth(GLOMMIO_RING_DEPTH)
         .preempt_timer(NEVER)
 }

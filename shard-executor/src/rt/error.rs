@@ -1,8 +1,5 @@
 //! Why a core did not start, or ended badly.
 
-use std::io;
-use std::path::PathBuf;
-
 use glommio::{BuilderErrorKind, GlommioError};
 
 /// The core did not start. Nothing of it is left running.
@@ -37,16 +34,6 @@ pub enum StartError {
         core: usize,
         /// The CPU it should run on.
         cpu: usize,
-    },
-    /// Never returned: a core reads no warm-up file.
-    #[error("core {core}: cannot read {} with direct I/O: {source}", path.display())]
-    WarmUp {
-        /// The core.
-        core: usize,
-        /// The file.
-        path: PathBuf,
-        /// The system's error.
-        source: io::Error,
     },
     /// The thread or its rings could not be made.
     #[error("core {core}: the executor cannot start: {cause}")]

@@ -10,8 +10,6 @@
 
 mod alarm;
 mod core;
-#[allow(deprecated)]
-mod deprecated;
 mod error;
 mod io_queue;
 mod poller;
@@ -23,10 +21,7 @@ mod wake;
 
 pub use self::alarm::Alarm;
 pub use self::core::{CoreHandle, CoreSpec, spawn_core};
-#[doc(hidden)]
-pub use self::deprecated::*;
 pub use self::error::{CoreError, StartError};
-#[doc(hidden)]
 pub use self::io_queue::IoQueue;
 pub use self::read_ready::{EventFd, ReadReady};
 pub use self::task::{

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::future::poll_fn;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use super::reactor::Registered;
 
@@ -62,8 +62,6 @@ impl EventFd {
 /// Watches one UDP socket that other code reads. Must be made and used on the core that uses the socket.
 pub struct ReadReady {
     watch: Watch,
-    ready: u64,
-    socket_errors: u64,
 }
 
 impl ReadReady {
@@ -77,22 +75,13 @@ impl ReadReady {
         require_datagram_socket(&owned)?;
         Ok(Self {
             watch: Watch::new(owned),
-            ready: 0,
-            socket_errors: 0,
         })
     }
 
     /// Ready when a datagram, or an error of the socket, was found waiting since the last time. Read until
-    /// the socket would block before polling again.
-    ///
-    /// # Errors
-    /// None: an error of the socket (an unreachable peer, say) is counted, and the next read reports it.
-    pub fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match ready!(self.watch.poll_events(cx)) & libc::POLLERR {
-            0 => self.ready += 1,
-            _ => self.socket_errors += 1,
-        }
-        Poll::Ready(Ok(()))
+    /// the socket would block before polling again. An error (an unreachable peer, say) is reported by that read.
+    pub fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.watch.poll_events(cx).map(drop)
     }
 
     /// Whether a datagram may have arrived since the last call, or since [`Self::poll_ready`] was last ready. Makes no
@@ -102,16 +91,6 @@ impl ReadReady {
         registered.reactor.reap();
         let events = std::mem::take(&mut registered.source().events);
         events != 0 || !registered.reactor.poller().ring_polls()
-    }
-
-    /// Times the socket was found ready.
-    pub fn ready_count(&self) -> u64 {
-        self.ready
-    }
-
-    /// Times the socket reported an error instead of a datagram.
-    pub fn socket_error_count(&self) -> u64 {
-        self.socket_errors
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use crate::PATIENCE;
+use crate::{PATIENCE, receive};
 use shard_executor::rt::{self, Alarm, CoreSpec, ReadReady, StartError, spawn_core};
 use shard_executor::{Inbox, Mesh, MeshPort, Signal, inbox};
 
@@ -27,7 +27,7 @@ async fn next_message(port: &mut MeshPort<u64>) -> u64 {
 
 async fn send(port: &mut MeshPort<u64>, to: usize, mut value: u64) {
     loop {
-        match port.try_send(to, value) {
+        match port.try_queue(to, value) {
             Ok(()) => return,
             Err(full) => {
                 assert!(!full.closed, "the peer must outlive the test");
@@ -40,7 +40,7 @@ async fn send(port: &mut MeshPort<u64>, to: usize, mut value: u64) {
 }
 
 /// Answers each number with the next one until the burst ends, then waits for the stop command.
-async fn echo_core(mut port: MeshPort<u64>, mut commands: Inbox<&'static str>) -> u64 {
+async fn echo_core(mut port: MeshPort<u64>, mut commands: Inbox<&'static str>) {
     for _ in 0..ROUND_TRIPS {
         let value = next_message(&mut port).await;
         send(&mut port, 0, value + 1).await;
@@ -55,8 +55,7 @@ async fn echo_core(mut port: MeshPort<u64>, mut commands: Inbox<&'static str>) -
     }
     send(&mut port, 0, u64::MAX).await;
     port.flush_wakes();
-    assert_eq!(commands.recv().await, Some("stop"));
-    port.counters().received()
+    assert_eq!(receive(&mut commands).await, "stop");
 }
 
 async fn asking_core(mut port: MeshPort<u64>) {
@@ -96,14 +95,12 @@ async fn udp_readiness() {
             late_sender.send_to(&[round; 3], address).expect("send");
         })
         .detach();
-        poll_fn(|cx| ready.poll_ready(cx)).await.expect("readiness");
+        poll_fn(|cx| ready.poll_ready(cx)).await;
         let (length, _) = receiver
             .recv_from(&mut buffer)
             .expect("the datagram is still there");
         assert_eq!(buffer[..length], [round; 3]);
     }
-    assert_eq!(ready.ready_count(), 20);
-    assert_eq!(ready.socket_error_count(), 0);
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind");
     assert!(
         ReadReady::new(&listener).is_err(),
@@ -168,7 +165,6 @@ fn two_cores_wake_each_other_and_stop() {
 
     let mut ports = Mesh::<u64>::new(2, LANE_CAPACITY).into_iter();
     let (asking_port, echo_port) = (ports.next().expect("port"), ports.next().expect("port"));
-    let asked = asking_port.counters();
     let (commands, inbox) = inbox::<&'static str>(4);
     let echo = spawn_core(CoreSpec::new(1), move || echo_core(echo_port, inbox)).expect("core 1");
     let asking = spawn_core(CoreSpec::new(0), move || asking_core(asking_port)).expect("core 0");
@@ -181,8 +177,6 @@ fn two_cores_wake_each_other_and_stop() {
         .expect("a wake was lost")
         .expect("core 0 ends well");
     commands.try_send("stop").expect("room");
-    let received = echo.join().expect("core 1 ends well");
-    assert_eq!(received, ROUND_TRIPS + BURST);
-    assert_eq!(asked.sent(), ROUND_TRIPS + BURST);
+    echo.join().expect("core 1 ends well");
     assert!(heartbeat.beats() > 10);
 }

@@ -1,6 +1,5 @@
 //! Properties of the lanes, without executors.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Wake, Waker};
@@ -40,24 +39,23 @@ proptest! {
     ) {
         let mut ports = Mesh::<u64>::new(3, capacity);
         let mut model = vec![vec![std::collections::VecDeque::new(); 3]; 3];
-        let (mut next, mut full) = (0_u64, 0_u64);
+        let mut next = 0_u64;
         for step in steps {
             match step {
                 Step::Send { from, to } => {
                     next += 1;
-                    let result = ports[from].try_send(to, next);
+                    let result = ports[from].try_queue(to, next);
+                    ports[from].flush_wakes();
                     if model[from][to].len() < capacity {
                         prop_assert!(result.is_ok());
                         model[from][to].push_back(next);
                     } else {
                         let refused = result.expect_err("the lane is full");
                         prop_assert_eq!((refused.value, refused.to, refused.closed), (next, to, false));
-                        full += 1;
                     }
                 }
                 Step::Drain { core, max } => {
                     let waiting: usize = model.iter().map(|lanes| lanes[core].len()).sum();
-                    prop_assert_eq!(ports[core].depth(), waiting);
                     let mut got = Vec::new();
                     let taken = ports[core].drain(max, |from, value| got.push((from, value)));
                     prop_assert_eq!(taken, waiting.min(max));
@@ -67,11 +65,6 @@ proptest! {
                 }
             }
         }
-        prop_assert_eq!(ports.iter().map(|port| port.counters().full()).sum::<u64>(), full);
-        let sent: u64 = ports.iter().map(|port| port.counters().sent()).sum();
-        let received: u64 = ports.iter().map(|port| port.counters().received()).sum();
-        let waiting: usize = ports.iter().map(|port| port.depth()).sum();
-        prop_assert_eq!(sent, received + waiting as u64);
     }
 }
 
@@ -85,14 +78,14 @@ fn one_wake_a_batch_and_none_for_an_awake_receiver() {
     let mut cx = Context::from_waker(&waker);
 
     for value in 0..10 {
-        sender.try_send(1, value).expect("room");
+        sender.try_queue(1, value).expect("room");
     }
     assert_eq!(sender.flush_wakes(), 0, "the receiver never slept");
     assert!(receiver.poll_readable(&mut cx).is_ready());
     assert_eq!(receiver.drain(64, |_, _| {}), 10);
     assert!(receiver.poll_readable(&mut cx).is_pending());
     for value in 0..10 {
-        sender.try_send(1, value).expect("room");
+        sender.try_queue(1, value).expect("room");
     }
     assert_eq!(
         wakes.0.load(Ordering::SeqCst),
@@ -101,19 +94,20 @@ fn one_wake_a_batch_and_none_for_an_awake_receiver() {
     );
     assert_eq!(sender.flush_wakes(), 1);
     assert_eq!(sender.flush_wakes(), 0);
-    sender.try_send(1, 0).expect("room");
+    sender.try_queue(1, 0).expect("room");
     assert_eq!(sender.flush_wakes(), 0, "already woken");
     assert_eq!(wakes.0.load(Ordering::SeqCst), 1);
-    assert_eq!(receiver.wakes_received(), (1, 2));
 }
 
 #[test]
 fn a_busy_lane_does_not_starve_a_quiet_one() {
     let mut ports = Mesh::<u8>::new(3, 1_000);
     for _ in 0..1_000 {
-        ports[0].try_send(2, 0).expect("room");
+        ports[0].try_queue(2, 0).expect("room");
     }
-    ports[1].try_send(2, 1).expect("room");
+    ports[1].try_queue(2, 1).expect("room");
+    ports[0].flush_wakes();
+    ports[1].flush_wakes();
     let mut seen_quiet = false;
     ports[2].drain(64, |from, _| seen_quiet |= from == 1);
     assert!(seen_quiet);
@@ -124,10 +118,10 @@ fn a_core_that_is_gone_is_told_apart_from_a_full_lane() {
     let mut ports = Mesh::<u8>::new(2, 1);
     let gone = ports.pop().expect("two ports");
     let port = &mut ports[0];
-    port.try_send(1, 1).expect("room");
-    assert!(!port.try_send(1, 2).expect_err("full").closed);
+    port.try_queue(1, 1).expect("room");
+    assert!(!port.try_queue(1, 2).expect_err("full").closed);
     drop(gone);
-    assert!(port.try_send(1, 2).expect_err("closed").closed);
+    assert!(port.try_queue(1, 2).expect_err("closed").closed);
 }
 
 /// The sleeping protocol under real parallelism: the receiver sleeps whenever it finds nothing, and
@@ -160,7 +154,7 @@ fn no_wake_is_lost_between_two_threads() {
         }
     });
     for mut value in 0..ITEMS {
-        while let Err(refused) = sender.try_send(1, value) {
+        while let Err(refused) = sender.try_queue(1, value) {
             assert!(!refused.closed, "the reader failed");
             value = refused.value;
             sender.flush_wakes();
@@ -175,7 +169,7 @@ fn no_wake_is_lost_between_two_threads() {
 }
 
 #[test]
-fn an_inbox_is_bounded_wakes_and_ends() {
+fn an_inbox_is_bounded_and_wakes() {
     let (sender, mut inbox) = inbox::<u8>(2);
     let wakes = Arc::new(CountWakes::default());
     let waker = Waker::from(wakes.clone());
@@ -187,21 +181,11 @@ fn an_inbox_is_bounded_wakes_and_ends() {
     assert_eq!((refused.value, refused.closed), (3, false));
     assert_eq!(wakes.0.load(Ordering::SeqCst), 1);
     assert!(inbox.poll_readable(&mut cx).is_ready());
-    assert_eq!(inbox.depth(), 2);
+    assert_eq!(sender.depth(), 2);
     assert_eq!(
         (inbox.try_recv(), inbox.try_recv(), inbox.try_recv()),
         (Some(1), Some(2), None)
     );
-    let counters = sender.counters();
-    assert_eq!((counters.sent, counters.full, counters.wakes), (2, 1, 1));
-
-    let last = sender.clone();
-    drop(sender);
-    let mut receive = std::pin::pin!(inbox.recv());
-    assert!(receive.as_mut().poll(&mut cx).is_pending());
-    drop(last);
-    assert_eq!(wakes.0.load(Ordering::SeqCst), 2, "the end wakes too");
-    assert_eq!(receive.as_mut().poll(&mut cx), std::task::Poll::Ready(None));
 }
 
 #[test]
@@ -209,7 +193,8 @@ fn items_of_many_senders_all_arrive() {
     const CORES: usize = 130;
     let mut ports = Mesh::<(usize, u32)>::new(CORES, 100);
     for (from, port) in ports.iter_mut().enumerate() {
-        (0..100).for_each(|number| port.try_send(7, (from, number)).unwrap());
+        (0..100).for_each(|number| port.try_queue(7, (from, number)).unwrap());
+        port.flush_wakes();
     }
     let mut next = [0; CORES];
     while ports[7].is_readable() {
@@ -225,8 +210,8 @@ fn items_of_many_senders_all_arrive() {
 fn a_long_lane_is_dropped_with_its_items() {
     let item = Arc::new(());
     let mut ports = Mesh::new(2, 1 << 20);
-    (0..1 << 20).for_each(|_| ports[0].try_send(1, item.clone()).unwrap());
+    (0..1 << 20).for_each(|_| ports[0].try_queue(1, item.clone()).unwrap());
     ports.truncate(1);
-    assert!(ports[0].try_send(1, item.clone()).unwrap_err().closed);
+    assert!(ports[0].try_queue(1, item.clone()).unwrap_err().closed);
     assert_eq!(Arc::strong_count(&item), 1);
 }

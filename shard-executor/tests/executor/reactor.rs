@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use crate::PATIENCE;
+use crate::{PATIENCE, receive};
 use shard_executor::inbox;
 use shard_executor::rt::{self, CoreHandle, CoreSpec, ReadReady, spawn_core};
 
@@ -22,30 +22,34 @@ fn join<R: Send>(core: CoreHandle<R>) -> R {
 #[test]
 fn an_idle_core_does_not_turn() {
     let (commands, mut inbox) = inbox::<()>(1);
-    let core = spawn_core(CoreSpec::new(0), || async move { inbox.recv().await }).unwrap();
+    let core = spawn_core(
+        CoreSpec::new(0),
+        || async move { receive(&mut inbox).await },
+    )
+    .unwrap();
     std::thread::sleep(Duration::from_millis(300));
     assert!(core.heartbeat().beats() < 10);
     commands.try_send(()).unwrap();
-    assert_eq!(join(core), Some(()));
+    join(core);
 }
 
 #[test]
 fn no_wake_from_another_thread_is_lost() {
+    const WAKES: u32 = 20_000;
     let (requests, mut inbox) = inbox::<u32>(1);
     let (answer, answers) = mpsc::channel();
     let core = spawn_core(CoreSpec::new(0), || async move {
-        while let Some(number) = inbox.recv().await {
-            answer.send(number).unwrap();
+        for _ in 0..WAKES {
+            answer.send(receive(&mut inbox).await).unwrap();
         }
     })
     .unwrap();
-    for number in 0..20_000 {
+    for number in 0..WAKES {
         // The pause varies, so that wakes meet every step of going to sleep.
         (0..number % 400).for_each(|_| std::hint::spin_loop());
         requests.try_send(number).unwrap();
         assert_eq!(answers.recv_timeout(PATIENCE), Ok(number));
     }
-    drop(requests);
     join(core);
 }
 
@@ -62,15 +66,15 @@ fn a_task_that_never_waits_starves_no_timer_socket_or_thread() {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let mut ready = ReadReady::new(&socket).unwrap();
         socket.send_to(b"x", socket.local_addr().unwrap()).unwrap();
-        poll_fn(|cx| ready.poll_ready(cx)).await.unwrap();
+        poll_fn(|cx| ready.poll_ready(cx)).await;
         rt::sleep(Duration::from_millis(5)).await;
         std::thread::spawn(move || {
             std::thread::sleep(Duration::from_millis(20));
             commands.try_send(())
         });
-        inbox.recv().await
+        receive(&mut inbox).await
     });
-    assert_eq!(join(core.unwrap()), Some(()));
+    join(core.unwrap());
 }
 
 #[test]

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::Instant;
 
-use felix_uring_engine::event_loop::CoreSettings;
 use shard_executor::rt::{CoreHandle, CoreSpec, StartError, spawn_core};
 use storage_uring::{RecoveredSet, Storage, StorageConfig};
 
@@ -28,7 +27,7 @@ impl CoreThread {
     pub(crate) fn spawn(
         self,
         spec: CoreSpec,
-        parts: CoreParts<CoreSettings>,
+        parts: CoreParts,
     ) -> Result<CoreHandle<Result<CoreEnd, String>>, StartError> {
         let (index, ended) = (usize::from(parts.index), self.ended.clone());
         spawn_core(spec, move || async move {
@@ -43,12 +42,12 @@ impl CoreThread {
     #[inline(never)]
     fn boxed_run(
         self,
-        parts: CoreParts<CoreSettings>,
+        parts: CoreParts,
     ) -> Pin<Box<impl Future<Output = Result<CoreEnd, String>>>> {
         Box::pin(self.run(parts))
     }
 
-    async fn run(self, parts: CoreParts<CoreSettings>) -> Result<CoreEnd, String> {
+    async fn run(self, parts: CoreParts) -> Result<CoreEnd, String> {
         let index = parts.index;
         let opened = match Storage::open(self.storage, self.recovered).await {
             Ok(storage) => {

@@ -5,7 +5,6 @@ pub mod catalog_outbox;
 pub mod dial_sockets;
 mod launch;
 mod network;
-mod released;
 mod shared_cpu;
 mod storage;
 
@@ -35,7 +34,6 @@ use crate::tls::PeerTls;
 use dial_sockets::DialSockets;
 pub(crate) use launch::CoreThread;
 use network::Quic;
-pub use released::{Launch, Settings};
 use storage::Disk;
 
 /// How long the last answers of a core that is cut get to be acknowledged.
@@ -51,9 +49,9 @@ pub struct CoreEnd {
 }
 
 /// Everything one core starts from. Made on the main thread, moved into the executor.
-pub struct CoreParts<S = Settings> {
+pub struct CoreParts {
     pub index: u16,
-    pub settings: Arc<S>,
+    pub settings: Arc<CoreSettings>,
     pub catalog: Arc<Catalog>,
     pub client_tls: ServerTls,
     pub peer_tls: Arc<PeerTls>,
@@ -79,7 +77,7 @@ pub struct Core {
 
 impl Core {
     /// Builds a core on its executor, sockets and storage included.
-    fn open(parts: CoreParts<CoreSettings>, storage: Storage) -> Result<Self, SetupError> {
+    fn open(parts: CoreParts, storage: Storage) -> Result<Self, SetupError> {
         let settings = parts.settings;
         let mut pump = Pump::new(PumpConfig::new(parts.index, settings.cores, parts.keys))?;
         let client_transport = settings.client_transport.build()?;

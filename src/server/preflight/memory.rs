@@ -13,7 +13,7 @@ pub(super) fn check_locked_memory(
     input: &PreflightInput,
     executors: usize,
 ) -> Check {
-    let required = |count| required_bytes(count, input.io_memory_bytes, input.queue_depth);
+    let required = |count| required_bytes(count, input.queue_depth);
     let free = facts.may_lock_freely();
     // With CAP_IPC_LOCK nothing is charged, but the executor looks at the limit all the same.
     let needed_bytes = if free {
@@ -60,7 +60,7 @@ pub(super) fn check_locked_memory(
         if executors > 1 && required(1) <= soft_bytes {
             remedy.shell += ", or fewer --cores";
         }
-        if required_bytes(executors, input.io_memory_bytes, LEAST_QUEUE_DEPTH) <= soft_bytes {
+        if required_bytes(executors, LEAST_QUEUE_DEPTH) <= soft_bytes {
             remedy.shell += ", or a smaller --queue-depth";
         }
         remedy.container += ", or --cap-add IPC_LOCK";

@@ -31,7 +31,6 @@ mod tests_process;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
-use shard_executor::memlock::DEFAULT_IO_MEMORY_BYTES;
 use shard_executor::topology::CoreRequest;
 
 pub(crate) use capacity::Demand;
@@ -40,7 +39,6 @@ pub use facts::{HostFacts, Limit, Resource, RingFailure};
 pub use io_uring::{KernelVersion, MINIMUM_KERNEL, RECOMMENDED_KERNEL};
 pub(crate) use limits::MAX_CORES;
 pub use limits::raise_soft_limits;
-#[doc(hidden)]
 pub use owner::Owner;
 pub use system::SystemFacts;
 
@@ -57,8 +55,6 @@ pub struct PreflightInput {
     pub cores: CoreRequest,
     /// `--queue-depth`: submission entries of a core's storage ring.
     pub queue_depth: usize,
-    /// Has no effect.
-    pub io_memory_bytes: usize,
     /// Socket buffer the UDP sockets ask for, each way.
     pub udp_buffer_bytes: u64,
 }
@@ -70,7 +66,6 @@ impl PreflightInput {
             data_dir,
             cores,
             queue_depth,
-            io_memory_bytes: DEFAULT_IO_MEMORY_BYTES,
             udp_buffer_bytes: 4 << 20,
         }
     }
@@ -203,20 +198,6 @@ impl PreflightReport {
             .iter()
             .filter(move |check| check.status == status)
     }
-
-    /// Logs every warning once, with its remedy for a shell; for `serve`.
-    pub fn log_warnings(&self) {
-        for check in self.with_status(Status::Warn) {
-            tracing::warn!(
-                check = check.name,
-                current = %check.current,
-                needed = %check.needed,
-                remedy = %check.remedy.shell,
-                "{}",
-                check.cause
-            );
-        }
-    }
 }
 
 /// Looks at the real host.
@@ -243,7 +224,6 @@ pub(crate) fn run_for(input: &PreflightInput, demand: &Demand) -> PreflightRepor
 }
 
 /// How many CPUs' time a cgroup grants this process; `None` without a quota.
-#[doc(hidden)]
 pub fn cpu_quota() -> Option<f64> {
     cgroup::lowest_cpu_quota(Path::new("/")).map(|quota| quota.value as f64 / 1000.0)
 }

@@ -335,7 +335,7 @@ fn other_refusals_of_a_ring_are_explained() {
 
 #[test]
 fn locked_memory_counts_all_executors() {
-    let needed = shard_executor::memlock::required_bytes(4, 1 << 20, 128);
+    let needed = shard_executor::memlock::required_bytes(4, 128);
     assert!(
         report(&Host {
             locked_bytes: Some(needed),

@@ -25,7 +25,7 @@ fn child_body() {
     match case.as_str() {
         "small-memlock" => set_memlock(64 << 10),
         "half-memlock" => {
-            set_memlock(required_bytes(2, 0, DEEP) / 2);
+            set_memlock(required_bytes(2, DEEP) / 2);
             become_nobody();
         }
         "filter" => refuse_rings(),

@@ -267,18 +267,6 @@ impl Pump {
         self.conns.get(id).map(|c| c.proto.stats().into())
     }
 
-    /// The peer's current address.
-    #[deprecated(since = "0.2.0", note = "the broker does not call it")]
-    pub fn remote_addr(&self, id: ConnId) -> Option<SocketAddr> {
-        self.conns.get(id).map(|c| c.proto.remote_address())
-    }
-
-    /// The endpoint a connection lives on.
-    #[deprecated(since = "0.2.0", note = "the broker does not call it")]
-    pub fn endpoint_of(&self, id: ConnId) -> Option<EndpointId> {
-        self.conns.get(id).map(|c| c.endpoint)
-    }
-
     /// Whether the connection exists and is not closed.
     pub fn is_live(&self, id: ConnId) -> bool {
         self.conns.get(id).is_some_and(|c| c.phase != Phase::Closed)

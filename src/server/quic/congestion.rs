@@ -89,11 +89,9 @@ impl NetworkSample {
 impl Pump {
     /// The time between two samples. Short enough for a load tool's round of a second, and long enough to see a loss
     /// in most periods of a full link.
-    #[doc(hidden)]
     pub const NETWORK_SAMPLE_PERIOD: Duration = Duration::from_millis(250);
 
     /// Whether the network has been congested since the last sample.
-    #[doc(hidden)]
     pub fn sample_congestion(&mut self) -> bool {
         self.sample_network().is_congested()
     }

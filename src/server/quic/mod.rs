@@ -36,10 +36,7 @@ pub(crate) use keys::initial_id_for;
 pub use keys::{CID_BYTES, SharedKeys};
 pub use outbox::SendCounters;
 pub use pump::{EndpointSpec, Pump, PumpCounters};
-pub use settings::{
-    ETHERNET_UDP_PAYLOAD_BYTES, MAX_UDP_PAYLOAD_BYTES, PumpConfig, ServerSetup, ServerTls,
-    client_config,
-};
+pub use settings::{MAX_UDP_PAYLOAD_BYTES, PumpConfig, ServerSetup, ServerTls, client_config};
 pub use socket::{DatagramIo, UdpIo, bind_reuseport, bind_udp};
 pub(crate) use spread::Spread;
 pub use wait::SPIN_BUDGET;

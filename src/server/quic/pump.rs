@@ -67,7 +67,7 @@ pub struct PumpCounters {
 
 /// The socket and limits of a QUIC endpoint that is added to a pump.
 pub struct EndpointSpec {
-    /// The caller's tag for the endpoint, which [`Pump::role`](super::Pump::role) returns.
+    /// Enters the endpoint's keys, so that endpoints on different ports have different ones.
     pub role: u8,
     /// The socket: [`UdpIo`](super::UdpIo), or a simulated one in tests.
     pub io: Box<dyn DatagramIo>,
@@ -82,7 +82,6 @@ pub struct EndpointSpec {
 }
 
 pub(super) struct Endpoint {
-    role: u8,
     pub(super) proto: quinn_proto::Endpoint,
     pub(super) outbox: Outbox,
     pub(super) shared_port: bool,
@@ -191,7 +190,6 @@ impl Pump {
         let server = spec.server.map(|it| it.build(&keys)).transpose()?;
         let allow_mtu_discovery = !spec.io.may_fragment();
         self.endpoints.push(Endpoint {
-            role: spec.role,
             proto: quinn_proto::Endpoint::new(config.into(), server, allow_mtu_discovery, None),
             outbox: Outbox::new(spec.io),
             shared_port: spec.shared_port,
@@ -226,24 +224,6 @@ impl Pump {
     /// Closes an endpoint's socket, and gives it another.
     pub(crate) fn replace_socket(&mut self, endpoint: EndpointId, io: Box<dyn DatagramIo>) {
         self.endpoints[endpoint.index()].outbox.io = io;
-    }
-
-    /// Replaces certificates and settings for connections accepted from now on.
-    pub fn set_server(
-        &mut self,
-        endpoint: EndpointId,
-        setup: &ServerSetup,
-    ) -> Result<(), SetupError> {
-        if let Some(ep) = self.endpoints.get_mut(endpoint.index()) {
-            let server = setup.build(&self.config.keys.derive(&[ep.role]))?;
-            ep.proto.set_server_config(Some(server));
-        }
-        Ok(())
-    }
-
-    /// The tag that the caller gave the endpoint in `EndpointSpec::role`.
-    pub fn role(&self, endpoint: EndpointId) -> Option<u8> {
-        self.endpoints.get(endpoint.index()).map(|e| e.role)
     }
 
     /// The address an endpoint is bound to.

@@ -13,9 +13,6 @@ use super::keys::SharedKeys;
 /// Largest UDP payload we offer to receive; what QUIC allows at most.
 pub const MAX_UDP_PAYLOAD_BYTES: u16 = 65_527;
 
-/// Payload of a 1500-byte Ethernet frame after IPv6 and UDP headers.
-pub const ETHERNET_UDP_PAYLOAD_BYTES: u16 = 1_452;
-
 /// TLS of an endpoint that accepts connections.
 #[derive(Clone)]
 pub enum ServerTls {

@@ -156,7 +156,7 @@ impl DatagramIo for UdpIo {
         };
         // Only arrivals are reported, not what an earlier receive has left.
         if self.is_drained {
-            std::task::ready!(ready.poll_ready(cx))?;
+            std::task::ready!(ready.poll_ready(cx));
             self.is_drained = false;
         }
         Poll::Ready(Ok(()))

@@ -112,18 +112,6 @@ impl AppendReport {
     pub fn disk_mb_per_s(&self) -> f64 {
         self.committed_bytes as f64 / self.seconds / 1e6
     }
-
-    /// Mean bytes of a commit.
-    #[deprecated(since = "0.2.0", note = "divide `committed_bytes` by `commits`")]
-    pub fn bytes_per_commit(&self) -> f64 {
-        self.committed_bytes as f64 / self.commits.max(1) as f64
-    }
-
-    /// Mean records of a commit.
-    #[deprecated(since = "0.2.0", note = "divide `records` by `commits`")]
-    pub fn records_per_commit(&self) -> f64 {
-        self.records as f64 / self.commits.max(1) as f64
-    }
 }
 
 /// Runs closed-loop appends against a storage in a fresh directory below `dir`; blocks the caller.

@@ -2,8 +2,7 @@
 //!
 //! `bench_append` drives a real `Storage` with closed-loop appends. `RawFiles` writes directly to pre-written files,
 //! which gives the best possible rate. `bench_read` reads a log from the disk, beside raw reads of the same files.
-//! `per_shard_probe` measures a design that the storage does not use: one file per shard. All block the calling thread
-//! and remove what they wrote.
+//! All block the calling thread and remove what they wrote.
 
 mod load;
 mod probes;
@@ -25,8 +24,7 @@ use crate::name::{LogKind, LogName};
 use crate::recovery::recover;
 
 pub use load::{AppendBench, AppendReport, bench_append};
-#[allow(deprecated)]
-pub use probes::{RawFiles, RawReport, per_shard_probe};
+pub use probes::{RawFiles, RawReport};
 pub use reads::{ReadBench, ReadReport, bench_read};
 pub use recovery::{RecoveryBench, RecoveryRun, bench_recovery};
 pub use replay::{ReplayReport, ShardedReplayReport, bench_replay, bench_sharded_replay};

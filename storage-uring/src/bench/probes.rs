@@ -13,10 +13,7 @@ use std::os::fd::AsRawFd;
 
 use super::{Percentiles, Result, failed, thread_cpu};
 use crate::error::StorageError;
-use crate::format::extent::EXTENT_HEADER_BYTES;
-use crate::format::group::GROUP_HEADER_BYTES;
-use crate::format::record::RECORD_HEADER_BYTES;
-use crate::format::{ALIGN, align_up};
+use crate::format::align_up;
 use crate::slab::SlabWriter;
 
 /// What a probe measured.
@@ -28,9 +25,9 @@ pub struct RawReport {
     pub writes_per_s: f64,
     /// Megabytes (10^6) a second.
     pub mb_per_s: f64,
-    /// Records a second. Only `per_shard_probe` sets this; otherwise it is 0.
+    /// Always 0. It is a field of the JSON report of `append`.
     pub records_per_s: f64,
-    /// Latency of one write, in microseconds; for `per_shard_probe`, of one round of writes.
+    /// Latency of one write, in microseconds.
     pub latency_us: Percentiles,
     /// CPU seconds of the thread for each second of the run.
     pub cpu_share: f64,
@@ -193,14 +190,6 @@ impl RawFiles {
         })
     }
 
-    /// Whether `bytes` more can be written before the writes wrap around to the first file.
-    #[deprecated(since = "0.2.0", note = "`write` wraps around by itself")]
-    pub fn has_fresh(&self, bytes: u64) -> bool {
-        let (file, position) = self.next;
-        let left = (self.files.len() - file) as u64 * self.file_bytes;
-        left.saturating_sub(position) >= bytes
-    }
-
     /// Writes the files sequentially for `duration`, wrapping around after the last one. Keeps `depth` writes in
     /// flight, and cycles through `sizes` for their lengths.
     pub fn write(&mut self, sizes: &[u32], depth: usize, duration: Duration) -> Result<RawReport> {
@@ -313,76 +302,6 @@ fn run(
         outstanding -= free.len();
     }
     Ok(report(started, cpu, bytes, operations, &samples))
-}
-
-/// Measures a layout that the storage does not use: one pre-written O_DSYNC file per shard. The `producers` are spread
-/// evenly over the shards. Each round writes one record per producer, in one write per shard, and ends when all those
-/// writes are durable.
-#[deprecated(since = "0.2.0", note = "the layout that it measures was rejected")]
-pub fn per_shard_probe(
-    dir: &Path,
-    shards: usize,
-    payload_bytes: usize,
-    producers: usize,
-    duration: Duration,
-) -> Result<RawReport> {
-    let active = shards.min(producers).max(1);
-    let per_shard = producers.div_ceil(active);
-    let used = GROUP_HEADER_BYTES
-        + EXTENT_HEADER_BYTES
-        + per_shard * (RECORD_HEADER_BYTES + payload_bytes);
-    let len = align_up(used as u64) as usize;
-    let file_bytes = (len as u64 * 64).max(256 * 1024);
-    let place = ProbeDir::new(dir, "per-shard")?;
-    let files = (0..active)
-        .map(|index| place.written_file(index, file_bytes))
-        .collect::<Result<Vec<_>, _>>()?;
-    let mut writer = Writer::new(2048, len)?;
-    let payload = vec![0x5au8; payload_bytes];
-    let mut position = 0;
-    let (started, cpu) = (Instant::now(), thread_cpu());
-    let mut samples = Vec::new();
-    let mut writes = 0;
-    while started.elapsed() < duration {
-        let round = Instant::now();
-        for (tag, file) in files.iter().enumerate() {
-            fill(&mut writer.buffer, per_shard, &payload);
-            writer.write(file, position, len, tag as u64)?;
-        }
-        let mut left = files.len();
-        while left > 0 {
-            writer.wait(|_, stored| {
-                left -= 1;
-                stored == len
-            })?;
-        }
-        writes += files.len() as u64;
-        position = if position + 2 * len as u64 > file_bytes {
-            0
-        } else {
-            position + len as u64
-        };
-        samples.push(u32::try_from(round.elapsed().as_micros()).unwrap_or(u32::MAX));
-    }
-    let mut report = report(started, cpu, writes * len as u64, writes, &samples);
-    report.records_per_s = report.writes_per_s * per_shard as f64;
-    Ok(report)
-}
-
-/// Imitates the CPU work of building one shard's commit group: copies and checksums each record.
-fn fill(buffer: &mut SlabWriter, records: usize, payload: &[u8]) {
-    let bytes = buffer.tail();
-    let mut at = GROUP_HEADER_BYTES + EXTENT_HEADER_BYTES;
-    for offset in 0..records as u64 {
-        at += crate::format::record::encode(
-            &mut bytes[at..],
-            crate::name::LogId(1),
-            offset,
-            0,
-            payload,
-        );
-    }
-    debug_assert!(at <= bytes.len() && bytes.len().is_multiple_of(ALIGN));
 }
 
 fn report(started: Instant, cpu: Duration, bytes: u64, writes: u64, samples: &[u32]) -> RawReport {

@@ -18,7 +18,6 @@ const REWRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The bytes stored for a log, and the bytes read from the device to replay it.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct ReplayReport {
     /// Disk space that the log's records take, in bytes, including headers and padding.
     pub stored: u64,
@@ -78,7 +77,6 @@ async fn replay(storage: &Storage, log: LogRef, stored: u64) -> Result<ReplayRep
 
 /// The read amplification of replays (bytes read from the device per byte of payload), and the cost of regrouping.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct ShardedReplayReport {
     /// With a reader on every log at once.
     pub all_logs: f64,

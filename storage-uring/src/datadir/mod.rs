@@ -86,7 +86,6 @@ impl Layout {
 
     /// Durably replaces or creates a small file beside `meta`, also on a disk without a free block. The caller holds
     /// the directory's lock.
-    #[doc(hidden)]
     pub fn replace_small_file(&self, path: &Path, content: &[u8]) -> std::io::Result<()> {
         match replace(path, content) {
             Err(error) if lacks_space(&error) => {}

@@ -164,7 +164,7 @@ impl Core {
         let is_new = self.recorder.has_all_known_logs && !self.recovered.knows(name);
         let seed =
             self.recovered
-                .take_of(name, self.config.core_index, Some(self.config.core_count))?;
+                .take(name, self.config.core_index, Some(self.config.core_count))?;
         let log = self.machine.add_log(name, seed)?;
         if is_new {
             self.machine.reopen(log, 0);

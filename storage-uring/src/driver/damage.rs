@@ -156,15 +156,6 @@ pub(super) async fn relink(shared: &Shared, log: LogRef, offset: u64, broken: Pl
 }
 
 impl Storage {
-    /// If a read has found damage in the log and no write to it is in flight, refuses the log as recovery would have.
-    /// It then accepts only [`ControlEvent::Place`](crate::ControlEvent::Place). Returns whether the log was refused.
-    pub fn refuse_if_damaged(&self, log: LogRef) -> bool {
-        let mut machine = self.machine_mut();
-        let found = machine.damaged_logs().find(|it| it.0 == log);
-        let detail = found.map(|it| Arc::from(it.1));
-        machine.damage(log).is_none() && detail.is_some_and(|it| machine.refuse(log, it))
-    }
-
     /// What a refused log has lost; `None` if the log is usable.
     pub fn loss(&self, log: LogRef) -> Option<Loss> {
         self.machine().loss(log)
@@ -181,7 +172,6 @@ impl Storage {
     }
 
     /// See [`CommitMachine::take_failed`](crate::machine::CommitMachine::take_failed).
-    #[doc(hidden)]
     pub fn take_failed(&self, log: LogRef) -> Offsets {
         self.machine_mut().take_failed(log)
     }

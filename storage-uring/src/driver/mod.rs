@@ -268,11 +268,6 @@ impl Storage {
         self.machine_mut().note_commit(log, offset);
     }
 
-    /// The commit offset of a log, from `note_commit` or from recovery. After a crash it may be lower than before.
-    pub fn commit_offset(&self, log: LogRef) -> u64 {
-        self.machine().commit_offset(log)
-    }
-
     /// Keeps small commits so many microseconds apart while appends are frequent; see
     /// [`CommitMachine::set_commit_interval_us`](crate::machine::CommitMachine::set_commit_interval_us).
     pub fn set_commit_interval_us(&self, interval_us: u32) {
@@ -320,16 +315,6 @@ impl Storage {
     /// Whether the log has no pending records or events, so that [`Self::state`] describes what is on disk.
     pub fn is_settled(&self, log: LogRef) -> bool {
         self.machine().is_settled(log)
-    }
-
-    /// The highest generation on any record or event of the log.
-    pub fn generation(&self, log: LogRef) -> u64 {
-        self.machine().generation(log)
-    }
-
-    /// Highest generation that this log has durably accepted.
-    pub fn accepted(&self, log: LogRef) -> u64 {
-        self.machine().accepted(log)
     }
 
     /// A log's base, tail, durable tail and accepted generation, and a copy of its generation history.
@@ -470,7 +455,6 @@ impl Storage {
     }
 
     /// The same without `index_entries`, which takes a visit to every log.
-    #[doc(hidden)]
     pub fn quick_stats(&self) -> StorageStats {
         self.shared.core.borrow().quick_stats()
     }

@@ -62,12 +62,13 @@ impl GroupHeader {
     }
 
     /// Fills in the body checksum and zero-sector count from `group` and writes the header over its start.
-    pub fn seal(mut self, uuid: &DataUuid, group: &mut [u8]) -> Self {
+    #[cfg(test)]
+    pub(crate) fn seal(mut self, uuid: &DataUuid, group: &mut [u8]) -> Self {
         self.body_crc = super::crc::of(&group[GROUP_HEADER_BYTES..self.used_len as usize]);
         self.seal_summed(uuid, group)
     }
 
-    /// As [`Self::seal`], with the body checksum filled in already.
+    /// Fills in the zero-sector count from `group` and writes the header, whose body checksum is set, over its start.
     pub(crate) fn seal_summed(mut self, uuid: &DataUuid, group: &mut [u8]) -> Self {
         let used = self.used_len as usize;
         // Leave out the first sector: the header is about to be written there, so that sector is never all zeros on

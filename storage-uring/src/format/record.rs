@@ -39,7 +39,8 @@ pub enum RecordFault {
 }
 
 /// Appends a record into `out`, which must have room, and returns the bytes used.
-pub fn encode(
+#[cfg(test)]
+pub(crate) fn encode(
     out: &mut [u8],
     log: LogId,
     offset: u64,

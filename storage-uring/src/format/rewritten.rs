@@ -134,7 +134,8 @@ impl FrameHeader {
     }
 
     /// Fills in length and checksum of the body from `frame`, pads it to whole blocks, and writes the header.
-    pub fn seal(self, uuid: &DataUuid, frame: &mut Vec<u8>) -> Self {
+    #[cfg(test)]
+    pub(crate) fn seal(self, uuid: &DataUuid, frame: &mut Vec<u8>) -> Self {
         self.seal_in_order(uuid, frame, PieceOrder::ByPosition, LogId(0))
     }
 

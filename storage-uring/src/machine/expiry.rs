@@ -14,7 +14,6 @@ const FAR_AHEAD_US: u64 = 60_000_000;
 
 /// Records that retention has removed from a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Trim {
     /// The offsets of the removed records.
     pub offsets: Range<u64>,

@@ -377,16 +377,6 @@ impl CommitMachine {
         self.logs.get(log).damage.as_deref()
     }
 
-    /// Marks the log as damaged, so that its reads and appends fail. Does nothing and returns false if the log has
-    /// writes pending.
-    pub(crate) fn refuse(&mut self, log: LogRef, damage: std::sync::Arc<str>) -> bool {
-        let is_settled = self.is_settled(log) && !self.logs.get(log).restating;
-        if is_settled {
-            self.logs.set_damage(log, damage);
-        }
-        is_settled
-    }
-
     /// Bytes of a log's records on disk. Retention lowers it a segment at a time.
     pub fn stored_bytes(&self, log: LogRef) -> u64 {
         self.logs.get(log).held_bytes + self.moved.bytes_above(log, self.logs.get(log).base)
@@ -413,13 +403,9 @@ impl CommitMachine {
         state.settled_tail() == state.tail && !state.is_in_flux()
     }
 
-    /// Highest generation any extent of the log carries.
-    pub fn generation(&self, log: LogRef) -> u64 {
-        self.logs.get(log).generation
-    }
-
     /// Highest accepted generation that is durable.
-    pub fn accepted(&self, log: LogRef) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn accepted(&self, log: LogRef) -> u64 {
         self.logs.get(log).control.accepted
     }
 

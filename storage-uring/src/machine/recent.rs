@@ -36,7 +36,6 @@ struct RecentExtent {
 
 /// A durable record, where it lies in memory.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct RecentRecord<'a> {
     /// The record's own bytes.
     pub payload: &'a [u8],

@@ -16,7 +16,6 @@ use crate::walk::Unreadable;
 
 /// What a log that recovery refused has lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Loss {
     /// Only records, at known offsets.
     Records,
@@ -166,7 +165,6 @@ impl CommitMachine {
     }
 
     /// The [unreadable](Self::unreadable) offsets that reads have met since the last call, be it once more.
-    #[doc(hidden)]
     pub fn take_failed(&mut self, log: LogRef) -> Offsets {
         let faults = self.repairs.unreadable.get_mut(&log);
         faults

@@ -40,7 +40,7 @@ impl RecoveredSet {
     ) -> Result<(CommitMachine, SegmentPool), StorageError> {
         let end = self.core_end(config.core_index);
         let o_dsync = config.sync == SyncMethod::ODsync;
-        let pool = SegmentPool::start_with(
+        let pool = SegmentPool::start(
             SegmentPoolConfig {
                 data_dir: Arc::clone(&self.data_dir),
                 core: config.core_index,

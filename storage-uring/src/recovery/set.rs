@@ -70,12 +70,6 @@ impl RecoveredSet {
         names
     }
 
-    /// Hands a log's recovered state to `core`. A log that recovery did not find starts empty, and is marked damaged if
-    /// all its records may have been lost.
-    pub fn take(&self, name: &LogName, core: u16) -> Result<LogSeed, LogError> {
-        self.take_of(name, core, None)
-    }
-
     /// The initial state of a log that recovery did not find: empty, and marked damaged if all its records may have
     /// been in a missing or unreadable part of a core log.
     pub(crate) fn unknown_seed(&self, core: u16, core_count: Option<u16>) -> LogSeed {
@@ -158,9 +152,10 @@ impl RecoveredSet {
             .collect()
     }
 
-    /// Like [`Self::take`], but in deciding whether a missing log is damaged, ignores other cores' losses from runs
-    /// with the same `core_count`. In those runs, only `core` can have written this log.
-    pub(crate) fn take_of(
+    /// Hands a log's recovered state to `core`. A log that recovery did not find starts empty, and is marked damaged if
+    /// all its records may have been lost. That decision ignores other cores' losses from runs with the same
+    /// `core_count`: in those runs, only `core` can have written this log.
+    pub(crate) fn take(
         &self,
         name: &LogName,
         core: u16,

@@ -95,18 +95,6 @@ impl RewrittenMap {
         self.file_bytes
     }
 
-    /// The 4096-aligned range of the rewritten file that holds the extents, of any log, that lay in the `len` bytes at
-    /// `position` of the original segment. It exceeds `len` by at most two frames, plus the headers of frames and
-    /// pieces; in a regrouped file, by up to 32 MiB.
-    #[deprecated(since = "0.2.0", note = "read records with `offline::Reader`")]
-    pub fn file_range(&self, position: u64, len: u64) -> Range<u64> {
-        let (order, last) = (self.table.order, self.last_position(position, len));
-        self.frames_between(
-            order.key(LogId(0), narrow(position)),
-            order.key(LogId(u64::MAX), narrow(last)),
-        )
-    }
-
     /// The ranges of the rewritten file, in order, that hold the extents of `log` that lay in `position..position +
     /// len` of the original segment.
     pub(crate) fn file_ranges(
@@ -141,15 +129,8 @@ impl RewrittenMap {
         start.min(end)..end
     }
 
-    /// Reconstructs the `len` original bytes at `position`, up to the original end, from `bytes`, the content of
-    /// [`Self::file_range`]. Dropped data reads as zeros.
-    pub fn gather(&self, bytes: &[u8], position: u64, len: u64) -> Vec<u8> {
-        let mut out = self.zeros(position, len);
-        self.gather_into(bytes, position, &mut out);
-        out
-    }
-
-    /// [`Self::gather`] for the extents of one log; `read` reads a part of the file.
+    /// Reconstructs the extents of `log` in the `len` original bytes at `position`, up to the original end. Dropped data
+    /// reads as zeros. `read` reads a part of the file.
     pub(crate) fn read<B: AsRef<[u8]>, E>(
         &self,
         log: LogId,

@@ -193,14 +193,7 @@ impl PoolGauges {
 
 impl SegmentPool {
     /// Starts the thread; `wake` is called after each event.
-    pub fn start(
-        config: SegmentPoolConfig,
-        wake: impl Fn() + Send + 'static,
-    ) -> Result<Self, StorageError> {
-        Self::start_with(config, OldContent::Erased, wake)
-    }
-
-    pub(crate) fn start_with(
+    pub(crate) fn start(
         config: SegmentPoolConfig,
         old_content: OldContent,
         wake: impl Fn() + Send + 'static,

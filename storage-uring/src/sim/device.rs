@@ -245,7 +245,8 @@ impl Sim {
     }
 
     /// Carries out rewrites until the machine requests no more. Returns how many succeeded.
-    pub fn rewrite_waiting(&mut self) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn rewrite_waiting(&mut self) -> u64 {
         let rewrites = std::iter::from_fn(|| self.rewrite_next());
         rewrites.map(u64::from).sum()
     }

@@ -30,8 +30,6 @@ fn sizes_come_back(kind: Kind, sector: u32) {
     let Some(disk) = LoopFs::make(kind, 400 << 20, sector) else {
         return;
     };
-    let probed = storage_uring::probe(&disk.at).expect("is fit");
-    assert!(probed.direct_io, "{probed:?}");
     let mut settings = config(&disk.at.join("data"));
     settings.segment_bytes = 64 << 20;
     settings.max_queued_bytes = 64 << 20;

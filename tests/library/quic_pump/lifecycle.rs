@@ -324,37 +324,6 @@ fn a_datagram_on_the_wrong_core_is_handed_over() {
 }
 
 #[test]
-fn rotated_certificates_serve_newcomers_and_leave_the_others() {
-    let mut pair = Pair::new(1);
-    let (old, _) = pair.connect();
-    let renewed = Tls::new();
-    let setup = ServerSetup {
-        tls: renewed.both(),
-        transport: pair.settings.build().expect("settings"),
-    };
-    let endpoint = pair.server_endpoint;
-    pair.world.pumps[SERVER]
-        .set_server(endpoint, &setup)
-        .expect("rotation");
-    let transport = pair.settings.build().expect("settings");
-    let config = client_config(renewed.client(&[]).into(), transport).expect("config");
-    let now = pair.world.now;
-    pair.world.pumps[CLIENT]
-        .connect(
-            pair.client_endpoint,
-            pair.server_addr,
-            "localhost",
-            config,
-            now,
-        )
-        .expect("connect");
-    assert!(pair.world.run(Duration::from_secs(5), |w| {
-        connected(&w.events[CLIENT]).is_some()
-    }));
-    assert!(pair.world.pumps[CLIENT].is_live(old));
-}
-
-#[test]
 fn closing_during_the_handshake_is_reported_once() {
     let mut pair = Pair::new(1);
     let client = pair.dial(&[]);
