@@ -28,7 +28,7 @@
 //! ```
 //! # #[cfg(feature = "runtime")] {
 //! use shard_executor::rt::{spawn_core, CoreSpec};
-//! use storage_uring::{recover, LogKind, LogName, Storage, StorageConfig};
+//! use storage_uring::{recover, Append, LogKind, LogName, Storage, StorageConfig};
 //!
 //! // The file system must support O_DIRECT.
 //! let dir = tempfile::tempdir_in(".").unwrap();
@@ -50,9 +50,9 @@
 //!     };
 //!     let log = storage.open_log(&name).unwrap();
 //!
-//!     let (generation, now_us, token) = (1, 1_000, 7);
-//!     let records = [b"hello".as_slice()].into_iter();
-//!     let offsets = storage.append(log, generation, now_us, records, token).unwrap();
+//!     let (generation, time_us, token) = (1, 1_000, 7);
+//!     let append = Append::new(log, generation, time_us, [b"hello".as_slice()], token);
+//!     let offsets = storage.append(append).unwrap();
 //!     storage.kick();
 //!
 //!     let mut completions = Vec::new();
@@ -117,7 +117,7 @@ pub use driver::Storage;
 pub use error::{AppendError, CommitError, LogError, ReadError, StorageError};
 pub use faults::{FaultEffect, FaultOp, FaultPlan, FaultRule};
 pub use machine::{
-    Completion, ControlEvent, HistoryEntry, LogRef, LogView, Loss, MachineStats, ReadBatch,
+    Append, Completion, ControlEvent, HistoryEntry, LogRef, LogView, Loss, MachineStats, ReadBatch,
     RecentRecord, ReserveUse, Retention, Stamp, Trim,
 };
 pub use name::{LogId, LogKind, LogName};

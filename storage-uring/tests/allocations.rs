@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use shard_executor::rt::{CoreSpec, spawn_core};
 use storage_uring::slab::huge_slabs_made;
-use storage_uring::{LogKind, LogName, LogRef, Storage, StorageConfig, recover};
+use storage_uring::{Append, LogKind, LogName, LogRef, Storage, StorageConfig, recover};
 
 thread_local! {
     static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
@@ -105,7 +105,9 @@ async fn append(storage: &Storage, logs: &[LogRef], records: u64, burst: u64) {
         for token in 0..burst {
             let log = logs[(token % logs.len() as u64) as usize];
             let records = std::iter::once(&payload[..]);
-            storage.append(log, 1, 1, records, token).expect("appends");
+            storage
+                .append(Append::new(log, 1, 1, records, token))
+                .expect("appends");
         }
         storage.kick();
         let mut left = burst as usize;

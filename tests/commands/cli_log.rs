@@ -6,7 +6,7 @@ use std::process::Output;
 
 use serde_json::Value;
 use shard_executor::rt::{CoreSpec, spawn_core};
-use storage_uring::{LogKind, LogName, Storage, StorageConfig, recover};
+use storage_uring::{Append, LogKind, LogName, Storage, StorageConfig, recover};
 
 use crate::cli_help::{felix, text};
 
@@ -43,7 +43,7 @@ fn written() -> tempfile::TempDir {
             for n in 0..300u32 {
                 let payload = format!("record {shard}/{n}\n");
                 storage
-                    .append(log, 1, 1_000, [payload.as_bytes()].into_iter(), 0)
+                    .append(Append::new(log, 1, 1_000, [payload.as_bytes()], 0))
                     .unwrap();
             }
         }

@@ -20,8 +20,8 @@ use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use rustls::pki_types::CertificateDer;
 use storage_uring::offsets::Offsets;
 use storage_uring::{
-    AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss, MachineStats,
-    ReadBatch, ReadError, RecentRecord, ReserveUse, Retention, ScrubStatus, StorageStats, Trim,
+    Append, AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss,
+    MachineStats, ReadBatch, ReadError, RecentRecord, Retention, ScrubStatus, StorageStats, Trim,
 };
 
 use super::context::{Control, CoreMessage};
@@ -274,12 +274,7 @@ pub trait Storage {
 
     fn append<'a>(
         &self,
-        log: (LogRef, Option<ReserveUse>),
-        generation: u64,
-        now_us: u64,
-        payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
-        labels: &[(usize, &[u8])],
-        token: u64,
+        append: Append<'_, impl ExactSizeIterator<Item = &'a [u8]> + Clone>,
     ) -> Result<Range<u64>, AppendError>;
     fn control(
         &self,

@@ -10,8 +10,8 @@ use felix_uring_engine::delegate;
 use felix_uring_engine::event_loop::host::Storage;
 use storage_uring::offsets::Offsets;
 use storage_uring::{
-    AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss, MachineStats,
-    ReadBatch, ReadError, RecentRecord, ReserveUse, Retention, ScrubStatus, StorageStats, Trim,
+    Append, AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss,
+    MachineStats, ReadBatch, ReadError, RecentRecord, Retention, ScrubStatus, StorageStats, Trim,
 };
 
 /// Verifying damaged segments rests for this long.
@@ -70,15 +70,9 @@ impl Storage for Disk {
 
     fn append<'a>(
         &self,
-        log: (LogRef, Option<ReserveUse>),
-        generation: u64,
-        now_us: u64,
-        payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
-        labels: &[(usize, &[u8])],
-        token: u64,
+        append: Append<'_, impl ExactSizeIterator<Item = &'a [u8]> + Clone>,
     ) -> Result<Range<u64>, AppendError> {
-        self.logs
-            .append_with_reserve(log, generation, now_us, payloads, labels, token)
+        self.logs.append(append)
     }
 
     fn patch<'a>(

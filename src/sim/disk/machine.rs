@@ -10,8 +10,8 @@ use bytes::Bytes;
 use felix_uring_protocol::ids::ShardId;
 use storage_uring::sim::device::{Sim, SimOptions, write_id};
 use storage_uring::{
-    AppendError, CommitError, Completion, ControlEvent, HistoryEntry, LogRef, Loss, ReadBatch,
-    ReadError,
+    Append, AppendError, CommitError, Completion, ControlEvent, HistoryEntry, LogRef, Loss,
+    ReadBatch, ReadError,
 };
 
 use super::seam::KINDS;
@@ -202,9 +202,9 @@ impl Disk {
                 let time_us = operation.time_us.unwrap_or(1 << 60);
                 let labels =
                     &Vec::from_iter(operation.labels.iter().map(|(at, it)| (*at, &it[..])));
-                return machine
-                    .append_labelled(log, generation, (time_us, now_us), payloads, labels, token)
-                    .map(drop);
+                let mut append = Append::new(log, generation, time_us, payloads, token);
+                append.labels = labels;
+                return machine.append(append, now_us).map(drop);
             }
             Change::Truncate { to } => ControlEvent::Truncate(to),
             Change::Accept { generation } => ControlEvent::Accept(generation),

@@ -10,8 +10,8 @@ use storage_uring::machine::CommitMachine;
 use storage_uring::offsets::Offsets;
 use storage_uring::sim::violation::broken;
 use storage_uring::{
-    AppendError, Completion, ControlEvent, LogError, LogKind, LogName, LogRef, LogView, Loss,
-    MachineStats, ReadBatch, ReadError, RecentRecord, Retention, StorageStats, Trim,
+    Append, AppendError, Completion, ControlEvent, LogError, LogKind, LogName, LogRef, LogView,
+    Loss, MachineStats, ReadBatch, ReadError, RecentRecord, Retention, StorageStats, Trim,
 };
 
 use super::delegate::{common_storage_methods, to_machine};
@@ -128,32 +128,27 @@ impl Storage for SimStorage {
 
     fn append<'a>(
         &self,
-        (log, _): (LogRef, Option<storage_uring::ReserveUse>),
-        generation: u64,
-        time_us: u64,
-        payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
-        labels: &[(usize, &[u8])],
-        token: u64,
+        append: Append<'_, impl ExactSizeIterator<Item = &'a [u8]> + Clone>,
     ) -> Result<Range<u64>, AppendError> {
-        let (key, first) = (self.key(log), self.tail(log));
-        payloads
-            .clone()
-            .for_each(|it| self.disk().steps.add(it.len()));
-        let records = payloads.map(Bytes::copy_from_slice).collect();
+        let key = self.key(append.log);
+        let first = self.tail(append.log);
+        for payload in append.payloads.clone() {
+            self.disk().steps.add(payload.len());
+        }
         let change = Change::Append {
-            generation,
+            generation: append.generation,
             first,
-            records,
+            records: append.payloads.map(Bytes::copy_from_slice).collect(),
         };
-        let labels = labels.iter().map(|(at, it)| (*at, it.to_vec())).collect();
+        let labels = append.labels.iter().map(|(at, it)| (*at, it.to_vec()));
         self.disk().submit(Operation {
             key,
             change,
-            token,
-            time_us: Some(time_us),
-            labels,
+            token: append.token,
+            time_us: Some(append.time_us),
+            labels: labels.collect(),
         })?;
-        Ok(first..self.tail(log))
+        Ok(first..self.tail(append.log))
     }
 
     fn control(

@@ -9,8 +9,8 @@ use storage_uring::machine::{Action, CommitMachine, LogSeed, MachineConfig, Read
 use storage_uring::offsets::Offsets;
 use storage_uring::sim::reuse::note_zeroed;
 use storage_uring::{
-    AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss, MachineStats,
-    ReadBatch, ReadError, RecentRecord, ReserveUse, Retention, StorageConfig, StorageStats, Trim,
+    Append, AppendError, Completion, ControlEvent, LogError, LogName, LogRef, LogView, Loss,
+    MachineStats, ReadBatch, ReadError, RecentRecord, Retention, StorageConfig, StorageStats, Trim,
 };
 
 use super::Scene;
@@ -132,16 +132,9 @@ impl Storage for ProfileDisk {
 
     fn append<'a>(
         &self,
-        log: (LogRef, Option<ReserveUse>),
-        generation: u64,
-        time_us: u64,
-        payloads: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
-        labels: &[(usize, &[u8])],
-        token: u64,
+        append: Append<'_, impl ExactSizeIterator<Item = &'a [u8]> + Clone>,
     ) -> Result<Range<u64>, AppendError> {
-        let times = (time_us, self.clock.get());
-        let mut machine = self.machine.borrow_mut();
-        machine.append_with_reserve(log, generation, times, payloads, labels, token)
+        self.machine.borrow_mut().append(append, self.clock.get())
     }
 
     fn control(

@@ -12,7 +12,7 @@ use super::{Percentiles, Result, failed, in_scratch_dir, thread_cpu, with_storag
 use crate::config::{StorageConfig, SyncMethod};
 use crate::driver::Storage;
 use crate::error::StorageError;
-use crate::machine::{Completion, LogRef};
+use crate::machine::{Append, Completion, LogRef};
 
 /// The most commit sizes that are recorded in `AppendReport::sizes`.
 const SIZES_MAX: usize = 1 << 16;
@@ -282,7 +282,13 @@ impl<'a> AppendLoad<'a> {
                 self.next_log = 0;
             }
             self.storage
-                .append(log, 1, time_us, batch.iter().copied(), self.next_token)
+                .append(Append::new(
+                    log,
+                    1,
+                    time_us,
+                    batch.iter().copied(),
+                    self.next_token,
+                ))
                 .map_err(failed)?;
             self.next_token += 1;
         }

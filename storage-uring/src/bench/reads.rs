@@ -14,7 +14,7 @@ use crate::config::StorageConfig;
 use crate::datadir::Layout;
 use crate::driver::Storage;
 use crate::error::StorageError;
-use crate::machine::LogRef;
+use crate::machine::{Append, LogRef};
 use crate::recovery::recover;
 
 /// Parameters of `bench_read`.
@@ -121,7 +121,7 @@ pub(super) async fn write(storage: &Storage, logs: &[LogRef], bench: &ReadBench)
         let room = (4 << 20) / (bench.payload_bytes * batch.len()).max(1);
         while next < appends && outstanding <= room {
             let log = logs[(next % logs.len() as u64) as usize];
-            let append = storage.append(log, 1, 1, batch.iter().copied(), next);
+            let append = storage.append(Append::new(log, 1, 1, batch.iter().copied(), next));
             append.map_err(failed)?;
             next += 1;
             outstanding += 1;

@@ -33,7 +33,7 @@ use crate::config::StorageConfig;
 use crate::error::{AppendError, LogError, ReadError, StorageError};
 use crate::fair_queue::LATENCY_GOAL;
 use crate::machine::{
-    CommitMachine, Completion, ControlEvent, LogRef, LogView, ReadBatch, Retention, Trim,
+    Append, CommitMachine, Completion, ControlEvent, LogRef, LogView, ReadBatch, Retention, Trim,
 };
 use crate::name::LogName;
 use crate::recovery::{RecoveredSet, RecoveryReport};
@@ -171,37 +171,19 @@ impl Storage {
     }
 
     /// Queues records and returns their offsets. Never blocks; copies each payload once, and starts a commit if
-    /// `early_commit_bytes` are queued and `commits_in_flight` allows. `now_us` is the time stored with the records
-    /// (microseconds since 1970). The outcome comes as a completion with `token`; call `kick` after a batch of appends.
-    pub fn append<'a, I>(
+    /// `early_commit_bytes` are queued and `commits_in_flight` allows. Call `kick` after a batch of appends.
+    pub fn append<'a>(
         &self,
-        log: LogRef,
-        generation: u64,
-        now_us: u64,
-        payloads: I,
-        token: u64,
-    ) -> Result<Range<u64>, AppendError>
-    where
-        I: ExactSizeIterator<Item = &'a [u8]> + Clone,
-    {
-        self.append_labelled(log, generation, now_us, payloads, &[], token)
-    }
-
-    /// [`Self::append`] with `labels`: each is an index into `payloads` and the label of the records from there on, as
-    /// in [`crate::machine::CommitMachine::append_labelled`]. Reads return them in [`ReadBatch::stamps`].
-    pub fn append_labelled<'a, I>(
-        &self,
-        log: LogRef,
-        generation: u64,
-        now_us: u64,
-        payloads: I,
-        labels: &[(usize, &[u8])],
-        token: u64,
-    ) -> Result<Range<u64>, AppendError>
-    where
-        I: ExactSizeIterator<Item = &'a [u8]> + Clone,
-    {
-        self.append_with_reserve((log, None), generation, now_us, payloads, labels, token)
+        append: Append<'_, impl ExactSizeIterator<Item = &'a [u8]> + Clone>,
+    ) -> Result<Range<u64>, AppendError> {
+        let mut core = self.shared.core.borrow_mut();
+        let now_us = core.append_time_us();
+        let range = core.machine.append(append, now_us)?;
+        if core.has_early_commit() {
+            drop(core);
+            self.kick();
+        }
+        Ok(range)
     }
 
     /// Whether no further segment can be created without the reserve. The existing ones may still have room.
@@ -222,30 +204,6 @@ impl Storage {
     /// Bytes of a log's records on disk. Retention lowers it a segment at a time.
     pub fn stored_bytes(&self, log: LogRef) -> u64 {
         self.machine().stored_bytes(log)
-    }
-
-    /// Like [`Self::append_labelled`]. If `log.1` is `Some`, the records may use the reserve when the disk is full.
-    pub fn append_with_reserve<'a, I>(
-        &self,
-        log: (LogRef, Option<crate::ReserveUse>),
-        generation: u64,
-        now_us: u64,
-        payloads: I,
-        labels: &[(usize, &[u8])],
-        token: u64,
-    ) -> Result<Range<u64>, AppendError>
-    where
-        I: ExactSizeIterator<Item = &'a [u8]> + Clone,
-    {
-        let mut core = self.shared.core.borrow_mut();
-        let times = (now_us, core.append_time_us());
-        let machine = &mut core.machine;
-        let range = machine.append_with_reserve(log, generation, times, payloads, labels, token)?;
-        if core.has_early_commit() {
-            drop(core);
-            self.kick();
-        }
-        Ok(range)
     }
 
     /// Queues an event of the log, such as a truncation, in order with the log's appends. Its outcome comes as a

@@ -16,55 +16,64 @@ use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::{ALIGN, align_up};
 use crate::slab::SlabWriter;
 
-impl CommitMachine {
-    /// Queues records for `log` and returns their offsets. `time_us` is stored as their append time; `now_us` is the
-    /// monotonic time, from which `commit_max_delay_us` counts. The outcome comes as a completion with `token`.
-    pub fn append<'a, I>(
-        &mut self,
+/// Records to add to the end of a log.
+#[derive(Debug, Clone)]
+pub struct Append<'l, I> {
+    /// The log that takes the records.
+    pub log: LogRef,
+    /// The generation of the leader that wrote them.
+    pub generation: u64,
+    /// The time stored with the records, in microseconds since 1970.
+    pub time_us: u64,
+    /// The bytes of each record.
+    pub payloads: I,
+    /// Record metadata, as `(index, label)` pairs sorted by index. Each label applies from that index of `payloads` up
+    /// to the next pair's, and an empty one means none. Reads return them in [`ReadBatch::stamps`](crate::ReadBatch).
+    pub labels: &'l [(usize, &'l [u8])],
+    /// Lets the records use the reserve of a full disk.
+    pub reserve: Option<ReserveUse>,
+    /// Comes back in the completion that tells the outcome.
+    pub token: u64,
+}
+
+impl<I> Append<'_, I> {
+    /// Records without labels, which may not use the reserve.
+    pub fn new(
         log: LogRef,
         generation: u64,
         time_us: u64,
+        payloads: impl IntoIterator<IntoIter = I>,
+        token: u64,
+    ) -> Self {
+        Self {
+            log,
+            generation,
+            time_us,
+            payloads: payloads.into_iter(),
+            labels: &[],
+            reserve: None,
+            token,
+        }
+    }
+}
+
+impl CommitMachine {
+    /// Queues records and returns their offsets. `now_us` is the monotonic time, from which `commit_max_delay_us`
+    /// counts. A label longer than [`MAX_LABEL_BYTES`] fails with [`AppendError::TooLarge`].
+    pub fn append<'a>(
+        &mut self,
+        append: Append<'_, impl ExactSizeIterator<Item = &'a [u8]> + Clone>,
         now_us: u64,
-        payloads: I,
-        token: u64,
-    ) -> Result<Range<u64>, AppendError>
-    where
-        I: ExactSizeIterator<Item = &'a [u8]> + Clone,
-    {
-        self.append_labelled(log, generation, (time_us, now_us), payloads, &[], token)
-    }
-
-    /// [`Self::append`] with labels (record metadata); `times` is `(time_us, now_us)`. `labels` holds `(index, label)`
-    /// pairs, sorted by index; each label applies from that index of `payloads` up to the next pair's. An empty label
-    /// means none. A label longer than [`MAX_LABEL_BYTES`] fails with [`AppendError::TooLarge`].
-    pub fn append_labelled<'a, I>(
-        &mut self,
-        log: LogRef,
-        generation: u64,
-        times: (u64, u64),
-        payloads: I,
-        labels: &[(usize, &[u8])],
-        token: u64,
-    ) -> Result<Range<u64>, AppendError>
-    where
-        I: ExactSizeIterator<Item = &'a [u8]> + Clone,
-    {
-        self.append_with_reserve((log, None), generation, times, payloads, labels, token)
-    }
-
-    /// [`Self::append_labelled`] for records that may use the reserve of a full disk, if `reserve` is `Some`.
-    pub fn append_with_reserve<'a, I>(
-        &mut self,
-        (log, reserve): (LogRef, Option<ReserveUse>),
-        generation: u64,
-        (time_us, now_us): (u64, u64),
-        payloads: I,
-        mut labels: &[(usize, &[u8])],
-        token: u64,
-    ) -> Result<Range<u64>, AppendError>
-    where
-        I: ExactSizeIterator<Item = &'a [u8]> + Clone,
-    {
+    ) -> Result<Range<u64>, AppendError> {
+        let Append {
+            log,
+            generation,
+            time_us,
+            payloads,
+            mut labels,
+            reserve,
+            token,
+        } = append;
         self.check_usable(log)?;
         let total = self.check_fits(log, payloads.clone(), labels)?;
         match reserve {

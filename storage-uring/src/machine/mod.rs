@@ -41,6 +41,7 @@ mod writes;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
+pub use append::Append;
 pub use batch::{ReadBatch, Stamp};
 pub use control::{Control, ControlEvent, HISTORY_MAX, HistoryEntry, LogView};
 pub use expiry::Trim;

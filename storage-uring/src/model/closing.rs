@@ -2,7 +2,7 @@
 
 use super::{Rng, Sim, SimOptions, name, payload, recover};
 use crate::error::AppendError;
-use crate::machine::{ControlEvent, LogRef};
+use crate::machine::{Append, ControlEvent, LogRef};
 
 /// Its records are trimmed at once, so that segments turn over.
 const BUSY: u32 = 0;
@@ -33,7 +33,7 @@ impl Rig {
         let log = self.sim.log(shard);
         let records = std::iter::once(record);
         (self.sim.machine)
-            .append(log, self.generation, 7, 0, records, 0)
+            .append(Append::new(log, self.generation, 7, records, 0), 0)
             .unwrap();
         self.sim.settle();
     }
@@ -152,7 +152,7 @@ fn a_closed_logs_place_is_used_again_and_its_handle_writes_nothing() {
     assert_eq!(machine.find_log(&name(REMOVED)), Ok(None));
     assert!(
         machine
-            .append(stale, 9, 0, 0, [&b"x"[..]].into_iter(), 0)
+            .append(Append::new(stale, 9, 0, [&b"x"[..]], 0), 0)
             .is_err()
     );
     assert!(

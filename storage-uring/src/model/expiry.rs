@@ -1,7 +1,7 @@
 //! Tests retention by age when the timestamps of a log's records do not ascend.
 
 use super::{Sim, SimOptions};
-use crate::machine::{Retention, Trim};
+use crate::machine::{Append, Retention, Trim};
 
 const AGE_US: u64 = 1_800_000_000;
 const NOW_US: u64 = 100 * AGE_US;
@@ -15,7 +15,9 @@ fn append(sim: &mut Sim, shard: u32, time_us: u64) {
     sim.machine.set_retention(log, retention);
     let record = [7; 1000];
     let records = [&record[..]].into_iter();
-    sim.machine.append(log, 1, time_us, 0, records, 0).unwrap();
+    sim.machine
+        .append(Append::new(log, 1, time_us, records, 0), 0)
+        .unwrap();
     sim.settle();
 }
 

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::error::{AppendError, CommitError};
 use crate::format::SECTOR;
-use crate::machine::{Action, CommitMachine, ControlEvent};
+use crate::machine::{Action, Append, CommitMachine, ControlEvent};
 use crate::recovery::settle;
 
 fn outcomes(sim: &mut Sim) -> Vec<Result<(), CommitError>> {
@@ -54,7 +54,9 @@ fn a_failure_is_final(flush: bool) {
     assert_eq!(sim.machine.stats().flush_failures, 1);
     let log = sim.log(0);
     for _ in 0..5 {
-        let refused = sim.machine.append(log, 1, 0, 0, [&b"x"[..]].into_iter(), 1);
+        let refused = sim
+            .machine
+            .append(Append::new(log, 1, 0, [&b"x"[..]], 1), 0);
         assert_eq!(refused, Err(AppendError::Failed));
     }
     assert_eq!(sim.machine.durable_tail(log), 1, "the durable mark stays");
@@ -222,7 +224,7 @@ fn without_segments_appends_are_refused_reads_go_on_and_it_heals() {
         let record = payload(&mut rng, 8000);
         match sim
             .machine
-            .append(log, 1, 0, 0, [record.as_slice()].into_iter(), 0)
+            .append(Append::new(log, 1, 0, [record.as_slice()], 0), 0)
         {
             Ok(_) => {
                 taken += 1;
@@ -304,7 +306,7 @@ fn the_queue_is_bounded() {
     for _ in 0..100 {
         match sim
             .machine
-            .append(log, 1, 0, 0, [record.as_slice()].into_iter(), 0)
+            .append(Append::new(log, 1, 0, [record.as_slice()], 0), 0)
         {
             Ok(_) => {}
             Err(error) => {
@@ -324,7 +326,7 @@ fn the_queue_is_bounded() {
     let huge = vec![0u8; 64 * 1024];
     let refused = sim
         .machine
-        .append(log, 1, 0, 0, [huge.as_slice()].into_iter(), 0);
+        .append(Append::new(log, 1, 0, [huge.as_slice()], 0), 0);
     assert!(matches!(refused, Err(AppendError::TooLarge { .. })));
 }
 
@@ -371,7 +373,10 @@ fn a_batch_behind_an_undone_truncation_is_not_stored_in_part() {
     assert_eq!(cut, Ok(()));
     // This batch (offsets 1..7) is undone with the truncation. The tail returns to 4, which must not be taken to mean
     // that part of the batch was stored.
-    assert_eq!(machine.append(log, 1, 7, 0, records(6), 0), Ok(1..7));
+    assert_eq!(
+        machine.append(Append::new(log, 1, 7, records(6), 0), 0),
+        Ok(1..7)
+    );
     sim.pump();
     refuse_first_write(&mut sim);
     assert_eq!(outcomes(&mut sim), [Err(CommitError::DiskFull); 2]);
@@ -395,7 +400,7 @@ fn records_under_a_pending_truncation_do_not_count_as_durable() {
     let cut = |machine: &mut CommitMachine, event, count| {
         assert_eq!(machine.push_control(log, event, 7, 0, 0), Ok(()));
         assert!(!machine.is_settled(log), "{event:?}");
-        (machine.append(log, 1, 7, 0, records("new", count), 0)).expect("is taken");
+        (machine.append(Append::new(log, 1, 7, records("new", count), 0), 0)).expect("is taken");
     };
     cut(machine, ControlEvent::Truncate(10), 5);
     let seen =

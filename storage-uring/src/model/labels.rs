@@ -4,7 +4,7 @@
 use super::{Rng, Sim, SimOptions, name, payload};
 use crate::error::AppendError;
 use crate::format::record::MAX_LABEL_BYTES;
-use crate::machine::ReadBatch;
+use crate::machine::{Append, ReadBatch};
 use crate::sim::recovered::read_images;
 
 /// Time, label and payload.
@@ -21,10 +21,10 @@ fn records(batch: &ReadBatch) -> Vec<Record> {
 fn append(sim: &mut Sim, shard: u32, batch: &[Record]) -> Result<(), AppendError> {
     let starts = (0..batch.len()).filter(|at| *at == 0 || batch[at - 1].1 != batch[*at].1);
     let labels: Vec<_> = starts.map(|at| (at, &batch[at].1[..])).collect();
-    let (log, times) = (sim.log(shard), (batch[0].0, sim.now_us));
     let payloads = batch.iter().map(|it| &it.2[..]);
-    let machine = &mut sim.machine;
-    machine.append_labelled(log, 1, times, payloads, &labels, 0)?;
+    let mut append = Append::new(sim.log(shard), 1, batch[0].0, payloads, 0);
+    append.labels = &labels;
+    sim.machine.append(append, sim.now_us)?;
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use super::{Recovered, Rng, Sim, SimOptions, name, payload, recover};
 use crate::error::AppendError;
-use crate::machine::{ControlEvent, LogRef, LogSeed};
+use crate::machine::{Append, ControlEvent, LogRef, LogSeed};
 
 /// The reference model of one version of a log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -135,7 +135,7 @@ impl World {
         let generation = plain.accepted;
         let payloads = payloads.iter().map(Vec::as_slice);
         let machine = &mut self.sim.machine;
-        let range = machine.append(log, generation, 7, 0, payloads, token);
+        let range = machine.append(Append::new(log, generation, 7, payloads, token), 0);
         assert_eq!(range, Ok(first..plain.tail()));
     }
 

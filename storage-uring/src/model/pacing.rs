@@ -1,6 +1,7 @@
 //! Tests when the commit interval makes appends wait, on a device that takes no time.
 
 use super::{Sim, SimOptions};
+use crate::Append;
 
 const INTERVAL_US: u64 = 250;
 
@@ -29,7 +30,9 @@ impl Rig {
         let now_us = self.sim.now_us;
         let records = records.iter().copied();
         let machine = &mut self.sim.machine;
-        machine.append(log, 0, 7, now_us, records, 0).unwrap();
+        machine
+            .append(Append::new(log, 0, 7, records, 0), now_us)
+            .unwrap();
         self.waiting_since_us.push(now_us);
         self.pass(0);
     }

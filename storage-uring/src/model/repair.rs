@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::{Rng, Sim, SimOptions, UUID, name, scan, write_id};
 use crate::AppendError;
 use crate::format::ALIGN;
-use crate::machine::{ControlEvent, LogSeed, Loss};
+use crate::machine::{Append, ControlEvent, LogSeed, Loss};
 use crate::recovery::images::rewrite_image_for;
 use crate::recovery::settle;
 use crate::rewrite::RewriteFault;
@@ -31,7 +31,10 @@ fn append(sim: &mut Sim, groups: u64) {
     for _ in 0..groups {
         let records = Vec::from_iter((sim.machine.tail(log)..).take(3).map(record));
         sim.machine
-            .append(log, 1, 7, 0, records.iter().map(Vec::as_slice), 0)
+            .append(
+                Append::new(log, 1, 7, records.iter().map(Vec::as_slice), 0),
+                0,
+            )
             .unwrap();
         sim.settle();
     }

@@ -4,7 +4,7 @@
 use super::damage::groups;
 use super::{Images, Pending, Recovered, Rng, Sim, SimOptions, payload, recover, write_id};
 use crate::error::{AppendError, CommitError};
-use crate::machine::ControlEvent;
+use crate::machine::{Append, ControlEvent};
 
 /// The offset at which these tests restart a log.
 const BASE: u64 = 3;
@@ -69,7 +69,9 @@ fn append(sim: &mut Sim, record: &[u8]) {
     let log = sim.log(0);
     let records = [record].into_iter();
     let now_us = sim.now_us;
-    let taken = sim.machine.append(log, 50, 7, now_us, records, 78);
+    let taken = sim
+        .machine
+        .append(Append::new(log, 50, 7, records, 78), now_us);
     taken.expect("is taken");
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::{SEGMENT_BYTES, Sim, SimOptions};
 use crate::disk_share::{DiskShare, FOREGROUND_WEIGHT, Usage, upkeep_weight};
-use crate::machine::Retention;
+use crate::machine::{Append, Retention};
 
 const SHARDS: u32 = 256;
 const RECORD: [u8; 1000] = [7; 1000];
@@ -78,7 +78,11 @@ impl Run {
         loop {
             let (log, record) = (self.sim.logs[&self.next_shard], [&RECORD[..]].into_iter());
             let now_us = self.sim.now_us;
-            let Ok(_) = self.sim.machine.append(log, 1, now_us, now_us, record, 0) else {
+            let Ok(_) = self
+                .sim
+                .machine
+                .append(Append::new(log, 1, now_us, record, 0), now_us)
+            else {
                 return;
             };
             self.next_shard = (self.next_shard + 1) % SHARDS;

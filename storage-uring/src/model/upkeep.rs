@@ -2,7 +2,7 @@
 
 use super::{Recovered, SEGMENT_BYTES, Sim, SimOptions, name, write_id};
 use crate::format::Place;
-use crate::machine::{LogSeed, Retention};
+use crate::machine::{Append, LogSeed, Retention};
 use crate::usage::{GroupUse, UseSlot, VISITS};
 
 const LOGS: u64 = 1000;
@@ -65,7 +65,9 @@ fn append(sim: &mut Sim, segment: u64) {
     for shard in shards_in(segment) {
         let records = [&[7; RECORD_BYTES as usize][..]].into_iter();
         let log = sim.logs[&shard];
-        sim.machine.append(log, 1, segment, 0, records, 0).unwrap();
+        sim.machine
+            .append(Append::new(log, 1, segment, records, 0), 0)
+            .unwrap();
     }
     sim.settle();
 }
@@ -222,7 +224,7 @@ fn retention_goes_on_while_the_append_queue_is_full() {
     let record = || [&[7; RECORD_BYTES as usize][..]].into_iter();
     while sim
         .machine
-        .append(sim.logs[&2], 1, 0, 0, record(), 0)
+        .append(Append::new(sim.logs[&2], 1, 0, record(), 0), 0)
         .is_ok()
     {}
     sim.machine.reclaim(0, 0, 64);

@@ -4,7 +4,7 @@ use super::{FREED, Images, Rng, Sim, SimOptions, UUID, payload, recover};
 use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader};
 use crate::format::group::{GROUP_HEADER_BYTES, GroupHeader};
 use crate::format::{ALIGN, put_u32};
-use crate::machine::ControlEvent;
+use crate::machine::{Append, ControlEvent};
 
 /// Converts a segment to format version 1, whose extent headers have 0 in `changes`, the number of events that the log
 /// has had.
@@ -68,7 +68,7 @@ fn a_log_of_version_1_is_read_and_continued() {
     let record = [&b"after"[..]];
     let appended = next
         .machine
-        .append(log, 4, 7, 0, record.iter().copied(), 99);
+        .append(Append::new(log, 4, 7, record.iter().copied(), 99), 0);
     assert_eq!(appended, Ok(15..16));
     next.settle();
     let found = recover(next.durable.clone());
@@ -82,7 +82,7 @@ fn a_log_of_version_1_is_read_and_continued() {
 fn append(sim: &mut Sim, shard: u32, payload: &[u8]) {
     let log = sim.log(shard);
     (sim.machine)
-        .append(log, 1, 7, 0, [payload].into_iter(), 99)
+        .append(Append::new(log, 1, 7, [payload], 99), 0)
         .expect("is taken");
     sim.settle();
 }

@@ -196,6 +196,7 @@ pub(crate) fn read_image(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Append;
     use crate::format::group::GROUP_MAGIC;
     use crate::format::segment::SegmentHeader;
     use crate::machine::{Action, CommitMachine, LogSeed, MachineConfig, ReadySegment};
@@ -228,7 +229,7 @@ mod tests {
         for group in 1..=groups {
             let payload = [group; 5000];
             let payloads = [&payload[..]].into_iter();
-            let appended = machine.append(log, 1, 1, 0, payloads, 0);
+            let appended = machine.append(Append::new(log, 1, 1, payloads, 0), 0);
             assert!(appended.is_ok());
             if machine.ready_segments() == 0 {
                 images.insert((core, next_segment), blank(core, epoch, next_segment));

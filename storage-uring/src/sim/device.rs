@@ -17,7 +17,7 @@ use crate::error::ReadError;
 use crate::format::SECTOR;
 use crate::format::segment::SegmentHeader;
 use crate::machine::{
-    Action, CommitMachine, Completion, IoId, LogRef, LogSeed, MachineConfig, ReadBatch,
+    Action, Append, CommitMachine, Completion, IoId, LogRef, LogSeed, MachineConfig, ReadBatch,
     ReadySegment,
 };
 use crate::recovery::images::rewrite_image_for;
@@ -164,12 +164,8 @@ impl Sim {
         let range = self
             .machine
             .append(
-                log,
-                1,
-                7,
+                Append::new(log, 1, 7, payloads.iter().map(Vec::as_slice), token),
                 self.now_us,
-                payloads.iter().map(Vec::as_slice),
-                token,
             )
             .expect("is taken");
         let shadow = self.shadows.entry(shard).or_default();

@@ -12,7 +12,7 @@ use super::reuse::is_unwritten;
 use super::violation::holds;
 use crate::error::{AppendError, CommitError};
 use crate::format::segment::SEGMENT_HEADER_BYTES;
-use crate::machine::{Action, ControlEvent, LogSeed, ReadBatch};
+use crate::machine::{Action, Append, ControlEvent, LogSeed, ReadBatch};
 
 /// The machine, the device, and what its logs should hold.
 pub struct Rig {
@@ -99,7 +99,10 @@ impl Rig {
     pub fn append(&mut self, shard: u32, batch: &[Vec<u8>]) {
         let log = self.sim.log(shard);
         let (token, payloads) = (self.next_token, || batch.iter().map(Vec::as_slice));
-        let append = |sim: &mut Sim| sim.machine.append(log, 1, 7, sim.now_us, payloads(), token);
+        let append = |sim: &mut Sim| {
+            sim.machine
+                .append(Append::new(log, 1, 7, payloads(), token), sim.now_us)
+        };
         let mut taken = append(&mut self.sim);
         if taken == Err(AppendError::Overloaded) {
             self.settle();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use shard_executor::rt::{CoreSpec, spawn_core};
 use storage_uring::{
-    ControlEvent, LogRef, Placement, ReadError, Retention, Storage, StorageConfig,
+    Append, ControlEvent, LogRef, Placement, ReadError, Retention, Storage, StorageConfig,
 };
 
 use crate::common::{PATIENCE, config, disk_dir, name, outcomes, payload, read_all, recovered};
@@ -112,7 +112,7 @@ async fn append_at(storage: &Storage, log: LogRef, shard: u32, count: u64, time_
     for _ in 0..count {
         let record = payload(shard, storage.tail(log));
         storage
-            .append(log, 1, time_us, [record.as_slice()].into_iter(), 0)
+            .append(Append::new(log, 1, time_us, [record.as_slice()], 0))
             .expect("is taken");
     }
     storage.kick();

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use storage_uring::datadir::Layout;
-use storage_uring::{ControlEvent, LogRef, Storage, StorageConfig};
+use storage_uring::{Append, ControlEvent, LogRef, Storage, StorageConfig};
 
 use crate::common::{config, disk_dir, name, on_core, outcomes, recovered};
 
@@ -25,7 +25,9 @@ fn record(version: u8) -> Vec<u8> {
 async fn append(storage: &Storage, log: LogRef, version: u8) {
     let records: Vec<Vec<u8>> = (0..10).map(|_| record(version)).collect();
     let records = records.iter().map(Vec::as_slice);
-    storage.append(log, 1, 1, records, 0).expect("is taken");
+    storage
+        .append(Append::new(log, 1, 1, records, 0))
+        .expect("is taken");
     storage.kick();
     outcomes(storage, 1).await;
 }

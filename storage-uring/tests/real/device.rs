@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::common::{PATIENCE, config, disk_dir, name, on_core, outcomes, payload, read_all};
-use storage_uring::{LogError, SegmentZeros, SyncMethod};
+use storage_uring::{Append, LogError, SegmentZeros, SyncMethod};
 
 fn write_then_read_after_restart(sync: SyncMethod, zeros: SegmentZeros) {
     const SHARDS: u32 = 5;
@@ -22,7 +22,7 @@ fn write_then_read_after_restart(sync: SyncMethod, zeros: SegmentZeros) {
             for (shard, log) in logs.iter().enumerate() {
                 let record = payload(shard as u32, round);
                 let range = storage
-                    .append(*log, 1, 1_000, [record.as_slice()].into_iter(), round)
+                    .append(Append::new(*log, 1, 1_000, [record.as_slice()], round))
                     .expect("appends");
                 assert_eq!(range, round..round + 1);
                 waiting += 1;
@@ -75,7 +75,7 @@ fn write_then_read_after_restart(sync: SyncMethod, zeros: SegmentZeros) {
                 );
                 let record = payload(shard, ROUNDS + start);
                 storage
-                    .append(log, 1, 1_000, [record.as_slice()].into_iter(), 0)
+                    .append(Append::new(log, 1, 1_000, [record.as_slice()], 0))
                     .expect("appends");
             }
             storage.kick();
@@ -127,7 +127,7 @@ fn records_of_every_awkward_size_come_back() {
         for size in sizes {
             let record = vec![0x5a; size];
             storage
-                .append(log, 1, 1, [record.as_slice()].into_iter(), size as u64)
+                .append(Append::new(log, 1, 1, [record.as_slice()], size as u64))
                 .expect("appends");
             storage.kick();
         }
@@ -180,7 +180,7 @@ fn a_commit_starts_early_while_the_caller_is_still_appending() {
         let record = vec![7u8; 8 << 10];
         for token in 0..40 {
             storage
-                .append(log, 1, 1, [record.as_slice()].into_iter(), token)
+                .append(Append::new(log, 1, 1, [record.as_slice()], token))
                 .expect("appends");
         }
         // The test has not called `kick` or `poll_completions`, which start writes, so the storage must start one

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use crate::common::{PATIENCE, config, disk_dir, name, on_core, outcomes, read_all};
 use storage_uring::offline::Reader;
 use storage_uring::{
-    AppendError, CommitError, ControlEvent, FaultEffect, FaultOp, FaultPlan, FaultRule, LogRef,
-    ReadError, Storage, StorageConfig, SyncMethod,
+    Append, AppendError, CommitError, ControlEvent, FaultEffect, FaultOp, FaultPlan, FaultRule,
+    LogRef, ReadError, Storage, StorageConfig, SyncMethod,
 };
 
 pub fn plan(op: FaultOp, nth: u64, count: u64, effect: FaultEffect) -> Option<FaultPlan> {
@@ -32,13 +32,13 @@ fn a_failed_flush_is_final_until_a_restart() {
         on_core(settings, |storage| async move {
             let log = storage.open_log(&name(0)).expect("opens");
             storage
-                .append(log, 1, 1, [&b"kept"[..]].into_iter(), 0)
+                .append(Append::new(log, 1, 1, [&b"kept"[..]], 0))
                 .expect("appends");
             storage.kick();
             assert!(outcomes(&storage, 1).await[0].result.is_ok());
             for token in 0..10 {
                 storage
-                    .append(log, 1, 1, [&b"lost"[..]].into_iter(), token)
+                    .append(Append::new(log, 1, 1, [&b"lost"[..]], token))
                     .expect("appends");
             }
             storage.kick();
@@ -48,7 +48,7 @@ fn a_failed_flush_is_final_until_a_restart() {
                     .all(|done| done.result == Err(CommitError::StorageFailed))
             );
             for _ in 0..5 {
-                let refused = storage.append(log, 1, 1, [&b"late"[..]].into_iter(), 0);
+                let refused = storage.append(Append::new(log, 1, 1, [&b"late"[..]], 0));
                 assert_eq!(refused, Err(AppendError::Failed));
             }
             assert_eq!(storage.durable_tail(log), 1);
@@ -62,7 +62,7 @@ fn a_failed_flush_is_final_until_a_restart() {
             let log = storage.open_log(&name(0)).expect("opens");
             assert_eq!(read_all(&storage, log).await[0], b"kept");
             storage
-                .append(log, 1, 1, [&b"works"[..]].into_iter(), 0)
+                .append(Append::new(log, 1, 1, [&b"works"[..]], 0))
                 .expect("appends");
             storage.kick();
             assert!(outcomes(&storage, 1).await[0].result.is_ok());
@@ -80,7 +80,7 @@ fn short_writes_are_completed_and_the_log_verifies() {
             let log = storage.open_log(&name(0)).expect("opens");
             let record = vec![7u8; 11_000];
             storage
-                .append(log, 1, 1, [record.as_slice()].into_iter(), 0)
+                .append(Append::new(log, 1, 1, [record.as_slice()], 0))
                 .expect("appends");
             storage.kick();
             assert!(outcomes(&storage, 1).await[0].result.is_ok());
@@ -104,7 +104,7 @@ fn a_write_without_space_fails_its_batch_and_heals() {
         let mut results = Vec::new();
         for _ in 0..4 {
             storage
-                .append(log, 1, 1, [&b"record"[..]].into_iter(), 0)
+                .append(Append::new(log, 1, 1, [&b"record"[..]], 0))
                 .expect("appends");
             storage.kick();
             results.push(outcomes(&storage, 1).await[0].result);
@@ -130,7 +130,7 @@ fn a_slow_device_keeps_order() {
         let started = Instant::now();
         for token in 0..2 {
             storage
-                .append(log, 1, 1, [&b"record"[..]].into_iter(), token)
+                .append(Append::new(log, 1, 1, [&b"record"[..]], token))
                 .expect("appends");
             storage.kick();
         }
@@ -162,7 +162,7 @@ async fn append_two(storage: &Storage) -> LogRef {
     let log = storage.open_log(&name(0)).expect("opens");
     for token in 0..2 {
         storage
-            .append(log, 1, 1, [&b"record"[..]].into_iter(), token)
+            .append(Append::new(log, 1, 1, [&b"record"[..]], token))
             .expect("appends");
         storage.kick();
         outcomes(storage, 1).await;
@@ -211,7 +211,7 @@ fn without_space_a_start_works_and_appends_are_refused() {
     on_core(settings, |storage| async move {
         let log = storage.open_log(&name(0)).expect("opens");
         storage
-            .append(log, 1, 1, [&b"before"[..]].into_iter(), 0)
+            .append(Append::new(log, 1, 1, [&b"before"[..]], 0))
             .expect("appends");
         storage.kick();
         outcomes(&storage, 1).await;
@@ -220,7 +220,7 @@ fn without_space_a_start_works_and_appends_are_refused() {
     on_core(full, |storage| async move {
         let log = storage.open_log(&name(0)).expect("opens");
         assert_eq!(read_all(&storage, log).await, [b"before".to_vec()]);
-        let refused = storage.append(log, 1, 1, [&b"no"[..]].into_iter(), 0);
+        let refused = storage.append(Append::new(log, 1, 1, [&b"no"[..]], 0));
         assert_eq!(refused, Err(AppendError::DiskFull));
         let stats = storage.stats();
         assert!(
@@ -236,7 +236,7 @@ async fn append_large(storage: &Storage, log: LogRef) -> Result<(), CommitError>
     let offset = storage.tail(log);
     let mut record = vec![3u8; 100_000];
     record[..8].copy_from_slice(&offset.to_le_bytes());
-    match storage.append(log, 1, 1, [record.as_slice()].into_iter(), offset) {
+    match storage.append(Append::new(log, 1, 1, [record.as_slice()], offset)) {
         Ok(_) => {
             storage.kick();
             outcomes(storage, 1).await[0].result
@@ -304,7 +304,7 @@ fn until_failed(settings: StorageConfig, keep_all: bool) -> u64 {
         }
         let reason = storage.failure().expect("it is final");
         assert!(reason.contains("cannot be synced"), "{reason}");
-        let refused = storage.append(log, 1, 1, [&b"late"[..]].into_iter(), 0);
+        let refused = storage.append(Append::new(log, 1, 1, [&b"late"[..]], 0));
         assert_eq!(refused, Err(AppendError::Failed));
         assert!(storage.close().await.is_err());
         acknowledged
@@ -361,7 +361,7 @@ fn no_early_commit_is_acknowledged_before_it_is_stored() {
             for token in 0..60 {
                 let record = vec![token as u8; 6000];
                 storage
-                    .append(log, 1, 1, [record.as_slice()].into_iter(), token)
+                    .append(Append::new(log, 1, 1, [record.as_slice()], token))
                     .expect("appends");
             }
             storage.kick();

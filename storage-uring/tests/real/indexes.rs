@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use shard_executor::rt::sleep;
 use storage_uring::datadir::Layout;
 use storage_uring::offline::{Editor, Keep, Reader};
-use storage_uring::{ControlEvent, ReadError, Storage};
+use storage_uring::{Append, ControlEvent, ReadError, Storage};
 
 use crate::common::{PATIENCE, config, disk_dir, name, on_core, outcomes, read_all, recovered};
 
@@ -30,7 +30,7 @@ async fn append(storage: &Storage, records: u64) {
     let log = storage.open_log(&name(0)).expect("opens");
     for token in 0..records {
         storage
-            .append(log, 1, 1, [&[7; 50_000][..]].into_iter(), token)
+            .append(Append::new(log, 1, 1, [&[7; 50_000][..]], token))
             .expect("taken");
         outcomes(storage, 1).await;
     }
@@ -192,7 +192,7 @@ fn indexes_follow_freeing_and_rewriting() {
         let [log, kept] = [0, 1].map(|shard| storage.open_log(&name(shard)).expect("opens"));
         append(storage, 25).await;
         storage
-            .append(kept, 1, 1, [&[7; 50_000][..]; 2].into_iter(), 0)
+            .append(Append::new(kept, 1, 1, [&[7; 50_000][..]; 2], 0))
             .expect("taken");
         outcomes(storage, 1).await;
         append(storage, 45).await;

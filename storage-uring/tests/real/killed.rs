@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use storage_uring::offline::Reader;
-use storage_uring::{ControlEvent, LogRef, SegmentZeros, Storage};
+use storage_uring::{Append, ControlEvent, LogRef, SegmentZeros, Storage};
 
 use crate::common::{config, disk_dir, name, on_core, outcomes, recovered};
 use crate::loop_fs::{Kind, LoopFs};
@@ -195,7 +195,13 @@ fn append(storage: &Storage, shard: u32, log: LogRef, tail: u64, count: u64, tok
     let payloads: Vec<Vec<u8>> = (tail..tail + count)
         .map(|offset| payload(shard, offset, token))
         .collect();
-    let taken = storage.append(log, 1, 1, payloads.iter().map(Vec::as_slice), token);
+    let taken = storage.append(Append::new(
+        log,
+        1,
+        1,
+        payloads.iter().map(Vec::as_slice),
+        token,
+    ));
     assert_eq!(taken, Ok(tail..tail + count));
     count as usize
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::common::{config, disk_dir, name, on_core, outcomes, payload, read_all};
 use storage_uring::datadir::{DataDir, Layout, SEQUENCE_MAX};
 use storage_uring::offline::Reader;
-use storage_uring::{StorageError, recover};
+use storage_uring::{Append, StorageError, recover};
 
 const SIZES: [usize; 10] = [0, 1, 100, 4095, 4096, 4097, 8192, 65_536, 1 << 20, 1];
 
@@ -21,7 +21,7 @@ fn written(dir: &Path, orderly: bool) {
         let log = storage.open_log(&name(0)).expect("opens");
         for i in 0..SIZES.len() {
             storage
-                .append(log, 1, 1, [record(i).as_slice()].into_iter(), 0)
+                .append(Append::new(log, 1, 1, [record(i).as_slice()], 0))
                 .expect("appends");
             storage.kick();
             assert!(outcomes(&storage, 1).await[0].result.is_ok());
@@ -76,7 +76,7 @@ fn start_twice(dir: &Path, expected: usize) {
             );
             let log = storage.open_log(&name(0)).expect("opens");
             let range = storage
-                .append(log, 1, 1, [&b"next"[..]].into_iter(), 0)
+                .append(Append::new(log, 1, 1, [&b"next"[..]], 0))
                 .expect("appends");
             assert_eq!(range.start, (expected + start) as u64);
             storage.kick();
@@ -188,7 +188,7 @@ fn is_refused_for_good(dir: &Path, what: &str) {
         let what = what.to_owned();
         on_core(config(dir), move |storage| async move {
             let log = storage.open_log(&name(0)).expect("opens, refused");
-            let refused = storage.append(log, 1, 1, [&b"x"[..]].into_iter(), 0);
+            let refused = storage.append(Append::new(log, 1, 1, [&b"x"[..]], 0));
             assert_eq!(refused, Err(storage_uring::AppendError::Damaged), "{what}");
             if writes {
                 let other = storage.open_log(&name(1)).expect("opens");
@@ -202,7 +202,7 @@ fn is_refused_for_good(dir: &Path, what: &str) {
                         .expect("is rebuilt");
                     outcomes(&storage, 1).await;
                 }
-                let taken = storage.append(other, 1, 1, [&b"x"[..]].into_iter(), 0);
+                let taken = storage.append(Append::new(other, 1, 1, [&b"x"[..]], 0));
                 taken.expect("a rebuilt log works");
                 storage.kick();
                 assert!(outcomes(&storage, 1).await[0].result.is_ok(), "{what}");
@@ -220,7 +220,7 @@ fn a_lost_or_shortened_newest_segment_is_refused_at_every_start() {
             let log = storage.open_log(&name(0)).expect("opens");
             for offset in 0..60u64 {
                 let record = vec![offset as u8; 60_000];
-                let taken = storage.append(log, 1, 1, [record.as_slice()].into_iter(), 0);
+                let taken = storage.append(Append::new(log, 1, 1, [record.as_slice()], 0));
                 taken.expect("appends");
                 storage.kick();
                 assert!(outcomes(&storage, 1).await[0].result.is_ok());
@@ -281,7 +281,7 @@ fn a_shortened_segment_that_is_put_back_whole_is_good_at_every_start() {
         drop(found);
         on_core(config(dir.path()), |storage| async move {
             let log = storage.open_log(&name(0)).expect("opens");
-            let taken = storage.append(log, 1, 1, [&b"x"[..]].into_iter(), 0);
+            let taken = storage.append(Append::new(log, 1, 1, [&b"x"[..]], 0));
             taken.expect("is taken");
             storage.kick();
             assert!(outcomes(&storage, 1).await[0].result.is_ok());
@@ -302,12 +302,12 @@ fn a_flipped_bit_in_the_last_record_is_refused_on_every_start() {
         for _ in 0..2 {
             on_core(config(dir.path()), |storage| async move {
                 let log = storage.open_log(&name(0)).expect("opens, refused");
-                let refused = storage.append(log, 1, 1, [&b"x"[..]].into_iter(), 0);
+                let refused = storage.append(Append::new(log, 1, 1, [&b"x"[..]], 0));
                 assert_eq!(refused, Err(storage_uring::AppendError::Damaged));
                 assert!(storage.read(log, 0, 100).await.is_err());
                 let other = storage.open_log(&name(1)).expect("opens");
                 storage
-                    .append(other, 1, 1, [&b"x"[..]].into_iter(), 0)
+                    .append(Append::new(other, 1, 1, [&b"x"[..]], 0))
                     .expect("appends");
                 storage.kick();
                 assert!(
@@ -336,7 +336,7 @@ fn a_running_brokers_directory_can_be_read() {
             for (shard, log) in logs.iter().enumerate() {
                 let record = payload(shard as u32, offset);
                 storage
-                    .append(*log, 1, 1, [record.as_slice()].into_iter(), 0)
+                    .append(Append::new(*log, 1, 1, [record.as_slice()], 0))
                     .expect("appends");
             }
             storage.kick();
@@ -495,7 +495,7 @@ fn a_missing_oldest_segment_is_not_reported_as_freed() {
     on_core(config(dir.path()), move |storage| async move {
         let log = storage.open_log(&name(0)).expect("opens");
         for _ in 0..60u64 {
-            let taken = storage.append(log, 1, 1, [&[7; 60_000][..]].into_iter(), 0);
+            let taken = storage.append(Append::new(log, 1, 1, [&[7; 60_000][..]], 0));
             taken.expect("appends");
             storage.kick();
             assert!(outcomes(&storage, 1).await[0].result.is_ok());

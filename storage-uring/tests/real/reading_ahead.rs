@@ -5,7 +5,7 @@ use std::path::Path;
 use std::pin::pin;
 use std::task::{Context, Waker};
 
-use storage_uring::{ControlEvent, LogRef, Storage, StorageConfig};
+use storage_uring::{Append, ControlEvent, LogRef, Storage, StorageConfig};
 
 use crate::common::{config, disk_dir, name, on_core, outcomes};
 
@@ -34,7 +34,9 @@ async fn append(storage: &Storage, log: LogRef, version: u8, count: u64) {
         .collect();
     for batch in records.chunks(64) {
         let batch = batch.iter().map(Vec::as_slice);
-        storage.append(log, 1, 1, batch, 0).expect("is taken");
+        storage
+            .append(Append::new(log, 1, 1, batch, 0))
+            .expect("is taken");
         storage.kick();
         outcomes(storage, 1).await;
     }
@@ -91,7 +93,9 @@ fn large_records_are_read_only_one_ahead() {
         let (log, record) = (storage.open_log(&name(0)).expect("opens"), vec![7; 1 << 20]);
         for _ in 0..12 {
             let batch = std::iter::once(&record[..]);
-            storage.append(log, 1, 1, batch, 0).expect("is taken");
+            storage
+                .append(Append::new(log, 1, 1, batch, 0))
+                .expect("is taken");
             storage.kick();
             outcomes(&storage, 1).await;
         }

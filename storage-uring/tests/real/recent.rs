@@ -1,6 +1,6 @@
 //! Every durable record can be read, however little memory is set aside for recent ones.
 
-use storage_uring::StorageConfig;
+use storage_uring::{Append, StorageConfig};
 
 use crate::common::{config, disk_dir, name, on_core, outcomes};
 
@@ -18,7 +18,9 @@ fn commits_larger_than_the_memory_for_recent_records_are_read_from_disk() {
             for (newest, len) in LENGTHS.into_iter().enumerate() {
                 let record = vec![7; len];
                 let records = [record.as_slice()].into_iter();
-                storage.append(log, 1, 1, records, 0).expect("is taken");
+                storage
+                    .append(Append::new(log, 1, 1, records, 0))
+                    .expect("is taken");
                 storage.kick();
                 outcomes(&storage, 1).await;
                 for (from, len) in (0..).zip(&LENGTHS[..=newest]) {

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use crate::common::{config, disk_dir, name, on_core, outcomes, payload, read_all, until};
 use storage_uring::offline::Reader;
-use storage_uring::{ControlEvent, ReadError, Retention, SegmentZeros, Storage, StorageConfig};
+use storage_uring::{
+    Append, ControlEvent, ReadError, Retention, SegmentZeros, Storage, StorageConfig,
+};
 
 const KEPT_BYTES: u64 = 3 << 20;
 
@@ -25,7 +27,7 @@ async fn fill(storage: &Storage, shard: u32, count: u64) {
         let offset = storage.tail(log);
         record[..8].copy_from_slice(&offset.to_le_bytes());
         storage
-            .append(log, 1, 1_000, [record.as_slice()].into_iter(), round)
+            .append(Append::new(log, 1, 1_000, [record.as_slice()], round))
             .expect("appends");
         storage.kick();
         if round % 8 == 7 {
@@ -236,7 +238,7 @@ fn a_lost_record_of_freed_segments_is_reported_and_serves_nothing_wrong() {
         let kept = storage.open_log(&name(1)).expect("opens");
         let record = payload(1, 3);
         storage
-            .append(kept, 1, 1_000, [record.as_slice()].into_iter(), 0)
+            .append(Append::new(kept, 1, 1_000, [record.as_slice()], 0))
             .expect("appends");
         storage.kick();
         outcomes(&storage, 1).await;

@@ -8,7 +8,7 @@ use crate::common::{config, disk_dir, name, on_core, outcomes, payload, read_all
 use crate::loop_fs::{Kind, LoopFs};
 use storage_uring::offline::Reader;
 use storage_uring::{
-    ControlEvent, FaultEffect, FaultOp, FaultPlan, FaultRule, Storage, StorageConfig,
+    Append, ControlEvent, FaultEffect, FaultOp, FaultPlan, FaultRule, Storage, StorageConfig,
 };
 
 const SHARDS: u32 = 16;
@@ -24,7 +24,9 @@ async fn rounds(storage: &Storage, count: u64, filler_bytes: usize) {
             let small = payload(shard, storage.tail(log));
             let record = if shard == FILLER { &filler } else { &small };
             let records = [&record[..]].into_iter();
-            storage.append(log, 1, 1_000, records, 0).expect("appends");
+            storage
+                .append(Append::new(log, 1, 1_000, records, 0))
+                .expect("appends");
         }
         outcomes(storage, SHARDS as usize + 1).await;
     }

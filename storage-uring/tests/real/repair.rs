@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use shard_executor::rt::{CoreSpec, sleep, spawn_core};
 use storage_uring::datadir::Layout;
-use storage_uring::{ControlEvent, LogRef, Placement, Storage, StorageConfig};
+use storage_uring::{Append, ControlEvent, LogRef, Placement, Storage, StorageConfig};
 
 use crate::common::{PATIENCE, config, disk_dir, name, outcomes, read_all, recovered, until};
 
@@ -68,7 +68,7 @@ async fn fill_to(storage: &Storage, ends: [u64; LOGS as usize]) {
             let offsets = storage.tail(log)..end * commit / COMMITS;
             let records = Vec::from_iter(offsets.map(record));
             storage
-                .append(log, 1, 1, records.iter().map(Vec::as_slice), 0)
+                .append(Append::new(log, 1, 1, records.iter().map(Vec::as_slice), 0))
                 .expect("is taken");
         }
         outcomes(storage, LOGS as usize).await;

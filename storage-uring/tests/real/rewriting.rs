@@ -12,7 +12,7 @@ use shard_executor::rt::{sleep, spawn_local};
 use crate::common::{config, disk_dir, name, on_core, outcomes, payload, read_all, until};
 use storage_uring::offline::Reader;
 use storage_uring::{
-    FaultEffect, FaultOp, FaultPlan, FaultRule, LogRef, ReadError, Retention, Storage,
+    Append, FaultEffect, FaultOp, FaultPlan, FaultRule, LogRef, ReadError, Retention, Storage,
     StorageConfig, SyncMethod,
 };
 
@@ -32,7 +32,7 @@ fn files(dir: &Path, ending: &str) -> Vec<u64> {
 
 pub async fn append(storage: &Storage, log: LogRef, record: &[u8]) {
     storage
-        .append(log, 1, 1_000, [record].into_iter(), 0)
+        .append(Append::new(log, 1, 1_000, [record], 0))
         .expect("appends");
 }
 

@@ -1,7 +1,7 @@
 //! Tests that appends complete although the io_uring is full, the kernel refuses submissions, or a file opens slowly.
 
 use shard_executor::rt::{spawn_local, yield_now};
-use storage_uring::{FaultEffect, FaultOp, Storage, StorageConfig};
+use storage_uring::{Append, FaultEffect, FaultOp, Storage, StorageConfig};
 
 use crate::common::{config, disk_dir, name, on_core, outcomes, read_all};
 use crate::faults::plan;
@@ -9,7 +9,7 @@ use crate::faults::plan;
 async fn commit(storage: &Storage, shard: u32) {
     let log = storage.open_log(&name(shard)).expect("opens");
     storage
-        .append(log, 1, 1, [&[7; 50_000][..]].into_iter(), 0)
+        .append(Append::new(log, 1, 1, [&[7; 50_000][..]], 0))
         .expect("is taken");
     assert_eq!(outcomes(storage, 1).await[0].result, Ok(()));
 }

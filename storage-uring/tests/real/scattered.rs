@@ -6,7 +6,7 @@ use std::path::Path;
 use std::pin::pin;
 use std::task::{Context, Waker};
 
-use storage_uring::{ControlEvent, LogRef, ReadBatch, Storage, StorageConfig};
+use storage_uring::{Append, ControlEvent, LogRef, ReadBatch, Storage, StorageConfig};
 
 use crate::common::{config, disk_dir, name, on_core, outcomes};
 
@@ -44,7 +44,9 @@ async fn fill(storage: &Storage, logs: &[LogRef], records: u64, version: u8) {
         for &log in logs {
             let bytes = record(log, storage.tail(log), version);
             let batch = std::iter::once(&bytes[..]);
-            storage.append(log, 1, 1, batch, 0).expect("is taken");
+            storage
+                .append(Append::new(log, 1, 1, batch, 0))
+                .expect("is taken");
         }
         storage.kick();
         outcomes(storage, logs.len()).await;

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use shard_executor::rt::{CoreSpec, spawn_core};
 use storage_uring::datadir::Layout;
 use storage_uring::{
-    AppendError, CommitError, ControlEvent, LogRef, ReadError, ReserveUse, Storage, StorageConfig,
-    StorageError,
+    Append, AppendError, CommitError, ControlEvent, LogRef, ReadError, ReserveUse, Storage,
+    StorageConfig, StorageError,
 };
 
 use crate::common::{
@@ -42,7 +42,7 @@ fn sizes_come_back(kind: Kind, sector: u32) {
                 for (number, size) in SIZES.iter().enumerate() {
                     let record = record(number, *size);
                     storage
-                        .append(log, 1, 1, [record.as_slice()].into_iter(), 0)
+                        .append(Append::new(log, 1, 1, [record.as_slice()], 0))
                         .expect("appends");
                     storage.kick();
                 }
@@ -84,7 +84,7 @@ fn numbered(number: u64) -> Vec<u8> {
 /// Appends one record and waits for its completion. Returns false if the disk is full.
 async fn appended(storage: &Storage, log: LogRef, number: u64) -> bool {
     let record = numbered(number);
-    let taken = storage.append(log, 1, 1, [record.as_slice()].into_iter(), number);
+    let taken = storage.append(Append::new(log, 1, 1, [record.as_slice()], number));
     match taken {
         Ok(_) => {
             storage.kick();
@@ -525,13 +525,11 @@ fn a_full_disk_takes_essential_records_for_as_long_as_old_ones_are_trimmed() {
         fill(&storage, log).await;
         // Each append is synced alone and takes a 4 KiB block, so together they write twice the reserve's size.
         for at in 0..4096 {
-            let (asked, position) = (Instant::now(), (positions, Some(ReserveUse::Essential)));
+            let asked = Instant::now();
             loop {
-                let record = std::iter::once(&b"position"[..]);
-                if storage
-                    .append_with_reserve(position, 1, 1, record, &[], 0)
-                    .is_ok()
-                {
+                let mut append = Append::new(positions, 1, 1, [&b"position"[..]], 0);
+                append.reserve = Some(ReserveUse::Essential);
+                if storage.append(append).is_ok() {
                     storage.kick();
                     if outcomes(&storage, 1).await[0].result.is_ok() {
                         break;

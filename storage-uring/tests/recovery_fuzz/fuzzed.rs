@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use storage_uring::LogRef;
 use storage_uring::format::segment::SegmentHeader;
 use storage_uring::machine::{
     Action, CommitMachine, ControlEvent, LogSeed, MachineConfig, ReadySegment,
@@ -15,6 +14,7 @@ use storage_uring::recovery::images::{
 use storage_uring::rewrite::RewriteFault;
 use storage_uring::sim::name;
 use storage_uring::sim::reuse::reused_segment;
+use storage_uring::{Append, LogRef};
 
 const UUID: [u8; 16] = [0x5a; 16];
 const SEGMENT_BYTES: u64 = 32 * 1024;
@@ -98,9 +98,10 @@ impl Writer {
                 vec![self.serial; (len % 6000) as usize]
             })
             .collect();
-        let taken = self
-            .machine
-            .append(log, 1, 5, 0, payloads.iter().map(Vec::as_slice), 0);
+        let taken = self.machine.append(
+            Append::new(log, 1, 5, payloads.iter().map(Vec::as_slice), 0),
+            0,
+        );
         if taken.is_ok() {
             for (offset, payload) in (first..).zip(payloads) {
                 self.written.entry((id, offset)).or_default().push(payload);

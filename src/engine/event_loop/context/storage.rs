@@ -14,7 +14,7 @@ use felix_uring_protocol::ids::{Generation, Offset, ShardId, ShardKind};
 use felix_uring_protocol::wire::internal::FetchAnswer;
 use storage_uring::format::record::RECORD_HEADER_BYTES;
 use storage_uring::{
-    AppendError, Completion, ControlEvent, LogError, LogKind, LogName, LogRef, ReadBatch,
+    Append, AppendError, Completion, ControlEvent, LogError, LogKind, LogName, LogRef, ReadBatch,
     ReadError, ReserveUse,
 };
 
@@ -312,9 +312,15 @@ impl<H: Host> Context<H> {
         let mut plain = (!labels.is_empty()).then(|| std::mem::take(self.plain_tail(log)));
         let append = |labels: &[(usize, &[u8])]| {
             let append = |reserve| {
-                let records = records.clone();
-                self.storage
-                    .append((log, reserve), generation, now_us, records, labels, token)
+                self.storage.append(Append {
+                    log,
+                    generation,
+                    time_us: now_us,
+                    payloads: records.clone(),
+                    labels,
+                    reserve,
+                    token,
+                })
             };
             match append(reserve) {
                 Err(AppendError::Overloaded) if self.tenant_of_log(log).is_none() => {

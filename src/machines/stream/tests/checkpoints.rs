@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use storage_uring::sim::device::{Sim, SimOptions};
-use storage_uring::{AppendError, ControlEvent};
+use storage_uring::{Append, AppendError, ControlEvent};
 
 use super::*;
 use crate::MonoTime;
@@ -67,8 +67,9 @@ impl Leader {
         let (tail, records) = (sim.machine.tail(log), records.iter().copied());
         let (run, hint_bytes) = (&mut self.run, self.index.limits.hint_bytes);
         while let Err(error) = run.append((tail, 0), hint_bytes, records.clone(), labels, |it| {
-            sim.machine
-                .append_labelled(log, 1, (0, 0), records.clone(), it, 0)
+            let mut append = Append::new(log, 1, 0, records.clone(), 0);
+            append.labels = it;
+            sim.machine.append(append, 0)
         }) {
             assert_eq!(error, AppendError::Overloaded);
             settle(sim);
