@@ -148,10 +148,12 @@ impl SegmentUse {
 
     /// The segment as an entry of the list of freed segments.
     pub fn as_run(&self, seq: u64) -> FreedRun {
+        let (prev_segment, prev_end) = self.link;
         FreedRun {
             first_seq: seq,
             last_seq: seq,
-            link: self.link,
+            prev_segment,
+            prev_end,
             first_group: self.first_group,
             last_group: self.last_group,
         }

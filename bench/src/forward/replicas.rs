@@ -81,7 +81,7 @@ pub(super) fn compare(
     };
     let mut readers = Vec::new();
     for node in own.nodes() {
-        readers.push((node.node_id().to_string(), open_reader(node.data_dir())?));
+        readers.push(open_reader(node.data_dir())?);
     }
     for (shard, place) in shards.iter().enumerate() {
         let name = LogName {
@@ -91,15 +91,15 @@ pub(super) fn compare(
         let leader = destination.owner_of[shard];
         for follower in (0..readers.len()).filter(|node| *node != leader) {
             // A broker that holds no replica of the shard has no such log.
-            if readers[follower].1.log(&name).is_none() {
+            if readers[follower].log(&name).is_none() {
                 continue;
             }
-            let [first, second] = readers.get_disjoint_mut([leader, follower])?;
+            let [ours, theirs] = readers.get_disjoint_mut([leader, follower])?;
             counts.copies += 1;
-            let (ours, theirs) = (&mut first.1, &mut second.1);
             if let Some(finding) = difference(ours, theirs, &name, has_retention, &mut counts)? {
                 counts.unequal += 1;
-                let what = format!("shard {shard} on {}: {finding}", second.0);
+                let node = own.node(follower).node_id();
+                let what = format!("shard {shard} on {node}: {finding}");
                 if counts.findings.len() < 16 {
                     counts.findings.push(what);
                 }

@@ -108,7 +108,7 @@ pub(super) fn key_of(number: u32) -> LogKey {
     let number = number as usize;
     LogKey {
         shard: number / KINDS.len(),
-        log: KINDS[number % KINDS.len()].0,
+        log: KINDS[number % KINDS.len()].log,
     }
 }
 

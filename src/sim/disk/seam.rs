@@ -19,17 +19,30 @@ use super::machine::{Disk, Observed, SimStorage, key_of, number};
 use super::{Change, LogKey, Operation, SimLog};
 use crate::catalog::node_index;
 
-/// For each [`SimLog`], in declaration order: the storage's kind for that log, and the kind of shard that has it.
-pub(super) const KINDS: [(SimLog, LogKind, ShardKind); 5] = [
-    (SimLog::Stream, LogKind::Stream, ShardKind::Stream),
-    (SimLog::Cache, LogKind::Cache, ShardKind::Cache),
-    (SimLog::GroupCursors, LogKind::Cursors, ShardKind::Stream),
-    (
+/// How the storage and the catalog name a [`SimLog`].
+#[derive(Clone, Copy)]
+pub(super) struct Kinds {
+    pub log: SimLog,
+    stored: LogKind,
+    /// The kind of shard that has this log.
+    shard: ShardKind,
+}
+
+const fn kinds(log: SimLog, stored: LogKind, shard: ShardKind) -> Kinds {
+    Kinds { log, stored, shard }
+}
+
+/// A row for each [`SimLog`], in declaration order.
+pub(super) const KINDS: [Kinds; 5] = [
+    kinds(SimLog::Stream, LogKind::Stream, ShardKind::Stream),
+    kinds(SimLog::Cache, LogKind::Cache, ShardKind::Cache),
+    kinds(SimLog::GroupCursors, LogKind::Cursors, ShardKind::Stream),
+    kinds(
         SimLog::GroupDeadLetters,
         LogKind::DeadLetters,
         ShardKind::Stream,
     ),
-    (SimLog::Counters, LogKind::Counters, ShardKind::Cache),
+    kinds(SimLog::Counters, LogKind::Counters, ShardKind::Cache),
 ];
 
 impl Disk {
@@ -38,7 +51,9 @@ impl Disk {
     }
 
     fn number_of(&self, name: &LogName) -> Option<u32> {
-        let (log, _, kind) = KINDS.into_iter().find(|row| row.1 == name.kind)?;
+        let Kinds {
+            log, shard: kind, ..
+        } = KINDS.into_iter().find(|row| row.stored == name.kind)?;
         let is_named = |id: &ShardId| {
             (id.kind, id.shard, id.name.as_str()) == (kind, name.shard, &name.name)
                 && id.tenant.as_str() == name.tenant
@@ -51,7 +66,7 @@ impl Disk {
         let key = self.key(log);
         let id = &self.shards[key.shard];
         LogName {
-            kind: KINDS[key.log as usize].1,
+            kind: KINDS[key.log as usize].stored,
             tenant: id.tenant.as_str().into(),
             namespace: id.namespace.as_str().into(),
             name: id.name.as_str().into(),

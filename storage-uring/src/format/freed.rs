@@ -23,8 +23,10 @@ pub struct FreedRun {
     pub first_seq: u64,
     /// Sequence of the newest segment.
     pub last_seq: u64,
-    /// Segment (0 if none) and position at which the core log ended before the run's oldest segment.
-    pub link: (u64, u64),
+    /// The segment (0 if none) in which the core log ended before the run's oldest segment.
+    pub prev_segment: u64,
+    /// The position at which it ended there.
+    pub prev_end: u64,
     /// Number of the first commit group in the oldest segment.
     pub first_group: u64,
     /// Number of the last commit group in the newest segment.
@@ -78,7 +80,7 @@ impl FreedRuns {
         if self
             .runs
             .get(at)
-            .is_some_and(|after| after.link.0 == new.last_seq)
+            .is_some_and(|after| after.prev_segment == new.last_seq)
         {
             let after = self.runs.remove(at);
             joined.last_seq = after.last_seq;
@@ -86,12 +88,13 @@ impl FreedRuns {
             joined.last_group = joined.last_group.max(after.last_group);
         }
         let before = at.checked_sub(1).map(|before| self.runs[before]);
-        if let Some(before) = before.filter(|before| before.last_seq == new.link.0) {
+        if let Some(before) = before.filter(|before| before.last_seq == new.prev_segment) {
             at -= 1;
             self.runs.remove(at);
             joined.first_seq = before.first_seq;
             joined.first_group = before.first_group;
-            joined.link = before.link;
+            joined.prev_segment = before.prev_segment;
+            joined.prev_end = before.prev_end;
         }
         self.runs.insert(at, joined);
     }
@@ -108,8 +111,8 @@ impl FreedRuns {
             let fields = [
                 run.first_seq,
                 run.last_seq,
-                run.link.0,
-                run.link.1,
+                run.prev_segment,
+                run.prev_end,
                 run.first_group,
                 run.last_group,
             ];
@@ -142,7 +145,8 @@ impl FreedRuns {
         let run = |at: usize| FreedRun {
             first_seq: get_u64(bytes, at),
             last_seq: get_u64(bytes, at + 8),
-            link: (get_u64(bytes, at + 16), get_u64(bytes, at + 24)),
+            prev_segment: get_u64(bytes, at + 16),
+            prev_end: get_u64(bytes, at + 24),
             first_group: get_u64(bytes, at + 32),
             last_group: get_u64(bytes, at + 40),
         };
@@ -151,7 +155,7 @@ impl FreedRuns {
             .windows(2)
             .all(|pair| pair[0].last_seq < pair[1].first_seq);
         let sane = runs.iter().all(|run| {
-            run.link.0 < run.first_seq
+            run.prev_segment < run.first_seq
                 && run.first_seq <= run.last_seq
                 && run.first_group <= run.last_group
         });
@@ -173,7 +177,8 @@ mod tests {
         FreedRun {
             first_seq: seq,
             last_seq: seq,
-            link: (before, before * 4096),
+            prev_segment: before,
+            prev_end: before * 4096,
             first_group: seq * 10,
             last_group: seq * 10 + 9,
         }
@@ -193,7 +198,7 @@ mod tests {
             let run = runs.run_of(4).copied().expect("inside");
             assert_eq!((run.first_seq, run.last_seq), (2, 6));
             assert_eq!((run.first_group, run.last_group), (20, 69));
-            assert_eq!(run.link, (1, 4096));
+            assert_eq!((run.prev_segment, run.prev_end), (1, 4096));
         }
     }
 

@@ -218,7 +218,7 @@ fn is_hole(before: u64, seq: u64, freed: &FreedRuns) -> bool {
     let mut at = seq - 1;
     while at > before {
         match freed.run_of(at) {
-            Some(run) => at = run.link.0,
+            Some(run) => at = run.prev_segment,
             None => return true,
         }
     }
@@ -287,16 +287,17 @@ pub(crate) fn link(
             }
         }
         segment.limit = ends.get(&segment.seq).copied();
-        wanted = segment.link().map(|mut link| {
-            while let Some(run) = freed.run_of(link.0) {
+        wanted = segment.link().map(|(mut prev_segment, mut prev_end)| {
+            while let Some(run) = freed.run_of(prev_segment) {
                 let last = segment
                     .freed_before
                     .map_or(run.last_group, |(_, last)| last);
                 segment.freed_before = Some((run.first_group, last));
-                link = run.link;
+                prev_segment = run.prev_segment;
+                prev_end = run.prev_end;
             }
-            ends.insert(link.0, link.1);
-            link.0
+            ends.insert(prev_segment, prev_end);
+            prev_segment
         });
         if segment.is_behind_hole() {
             segment.after_gap = true;

@@ -24,21 +24,32 @@ const SPAN_BYTES: usize = 62;
 /// Inode, length and modification time of a segment file. Copying, restoring or writing to the file changes its stamp,
 /// so recovery then ignores the index and reads the segment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Stamp(pub(super) [u64; 4]);
+pub(crate) struct Stamp {
+    inode: u64,
+    file_bytes: u64,
+    modified_s: u64,
+    modified_ns: u64,
+}
 
 impl Stamp {
     pub(crate) fn of(layout: &Layout, core: u16, seq: u64) -> io::Result<Self> {
         let it = std::fs::metadata(layout.segment(core, seq))?;
-        Ok(Self([
-            it.ino(),
-            it.len(),
-            it.mtime() as u64,
-            it.mtime_nsec() as u64,
-        ]))
+        Ok(Self {
+            inode: it.ino(),
+            file_bytes: it.len(),
+            modified_s: it.mtime() as u64,
+            modified_ns: it.mtime_nsec() as u64,
+        })
     }
 
-    fn file_bytes(&self) -> u64 {
-        self.0[1]
+    /// The fields in the order in which files store them.
+    pub(super) fn words(self) -> [u64; 4] {
+        [
+            self.inode,
+            self.file_bytes,
+            self.modified_s,
+            self.modified_ns,
+        ]
     }
 }
 
@@ -53,7 +64,7 @@ impl SegmentIndex {
             self.records,
             self.bytes,
         ];
-        for word in stamp.0.into_iter().chain(totals) {
+        for word in stamp.words().into_iter().chain(totals) {
             out.put_u64_le(word);
         }
         out.put_u16_le(self.flags);
@@ -90,7 +101,7 @@ impl SegmentIndex {
         let (body, crc) = bytes.split_last_chunk()?;
         let mut rest = body.strip_prefix(MAGIC)?;
         let mut word = || rest.try_get_u64_le().ok();
-        if [word()?, word()?, word()?, word()?] != stamp.0
+        if [word()?, word()?, word()?, word()?] != stamp.words()
             || crc32c::crc32c(body) != u32::from_le_bytes(*crc)
         {
             return None;
@@ -182,7 +193,7 @@ pub(super) fn path(layout: &Layout, core: u16, seq: u64) -> PathBuf {
 /// Loads a segment's index, if there is a valid one for the current segment file.
 pub(crate) fn load(layout: &Layout, core: u16, seq: u64) -> Option<SegmentIndex> {
     let stamp = Stamp::of(layout, core, seq).ok()?;
-    let bytes = read_at_most(&path(layout, core, seq), 2 * stamp.file_bytes())?;
+    let bytes = read_at_most(&path(layout, core, seq), 2 * stamp.file_bytes)?;
     SegmentIndex::decode(&bytes, stamp)
 }
 

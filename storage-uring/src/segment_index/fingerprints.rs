@@ -19,7 +19,7 @@ fn path(layout: &Layout, core: u16, seq: u64) -> PathBuf {
 
 /// What the file must begin with, given the segment's file as it is now.
 fn head(layout: &Layout, core: u16, seq: u64) -> io::Result<Vec<u8>> {
-    let words = Stamp::of(layout, core, seq)?.0.map(u64::to_le_bytes);
+    let words = Stamp::of(layout, core, seq)?.words().map(u64::to_le_bytes);
     Ok([MAGIC, &seq.to_le_bytes(), words.as_flattened()].concat())
 }
 
