@@ -75,6 +75,7 @@ pub mod run_args;
 pub mod schedule;
 mod shell_names;
 mod short_help;
+mod storage;
 #[doc(hidden)]
 pub mod subscribe;
 mod sweep;

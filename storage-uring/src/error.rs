@@ -95,7 +95,8 @@ impl StorageError {
         Self::UnknownVersion { file, found, known }
     }
 
-    pub(crate) fn io(what: &'static str, path: impl Into<PathBuf>, source: std::io::Error) -> Self {
+    /// The failure of `what`, such as "reading", on `path`.
+    pub fn io(what: &'static str, path: impl Into<PathBuf>, source: std::io::Error) -> Self {
         Self::Io {
             what,
             path: path.into(),

@@ -76,8 +76,6 @@
 #![cfg_attr(not(feature = "runtime"), allow(dead_code))]
 
 pub mod atomic_file;
-#[cfg(feature = "runtime")]
-pub mod bench;
 mod blocking;
 pub mod config;
 pub mod datadir;

@@ -7,13 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use felix_uring_server::quic::probe::{ProbeIdentity, client_tls};
 use felix_uring_server::quic::{
     ConnId, EndpointSpec, Pump, PumpConfig, PumpCounters, PumpEvent, SPIN_BUDGET, SendCounters,
     ServerSetup, ServerTls, SharedKeys, StreamId, TransportSettings, UdpIo, bind_reuseport,
     client_config,
 };
 use shard_executor::rt::{self, CoreSpec, spawn_core};
+
+use crate::quic_pump::support::Tls;
 
 const CLIENTS: usize = 12;
 const MESSAGE_BYTES: usize = 300_000;
@@ -47,12 +48,12 @@ async fn echo_server(
     core: u16,
     socket: UdpSocket,
     keys: SharedKeys,
-    identity: ProbeIdentity,
+    tls: Arc<Tls>,
     stop: Arc<AtomicBool>,
 ) -> (PumpCounters, SendCounters) {
     let mut pump = Pump::new(PumpConfig::new(core, 2, keys)).expect("pump");
     let setup = ServerSetup {
-        tls: ServerTls::Strict(identity.server_tls().expect("tls")),
+        tls: ServerTls::Strict(tls.server(&[])),
         transport: TransportSettings::client_facing()
             .build()
             .expect("settings"),
@@ -95,13 +96,13 @@ fn turn_events(pump: &mut Pump) {
 }
 
 /// Every client has a socket of its own, so that the kernel spreads them over the cores.
-async fn echo_clients(addr: SocketAddr, certificate: Vec<u8>) -> SendCounters {
+async fn echo_clients(addr: SocketAddr, tls: Arc<Tls>) -> SendCounters {
     let keys = SharedKeys::generate();
     let mut pump = Pump::new(PumpConfig::new(0, 1, keys)).expect("pump");
     let transport = TransportSettings::client_facing()
         .build()
         .expect("settings");
-    let config = client_config(client_tls(&certificate).expect("tls"), transport).expect("config");
+    let config = client_config(tls.client(&[]).into(), transport).expect("config");
     let message: Bytes = (0..MESSAGE_BYTES).map(|i| (i / 7) as u8).collect();
     let mut sessions: Vec<(ConnId, Option<StreamId>, Vec<u8>)> = Vec::new();
     let mut first = None;
@@ -151,21 +152,20 @@ async fn echo_clients(addr: SocketAddr, certificate: Vec<u8>) -> SendCounters {
 
 #[test]
 fn echo_over_two_cores_that_share_a_port() {
-    let identity = ProbeIdentity::generate().expect("identity");
-    let certificate = identity.certificate().to_vec();
+    let tls = Arc::new(Tls::new());
     let keys = SharedKeys::generate();
     let stop = Arc::new(AtomicBool::new(false));
     let sockets = bind_reuseport(SocketAddr::from(([127, 0, 0, 1], 0)), 2).expect("bind");
     let addr = sockets[0].local_addr().expect("addr");
     let mut servers = Vec::new();
     for (core, socket) in sockets.into_iter().enumerate() {
-        let (keys, identity, stop) = (keys.clone(), identity.clone(), stop.clone());
+        let (keys, tls, stop) = (keys.clone(), tls.clone(), stop.clone());
         let server = spawn_core(CoreSpec::new(core), move || {
-            echo_server(core as u16, socket, keys, identity, stop)
+            echo_server(core as u16, socket, keys, tls, stop)
         });
         servers.push(server.expect("server core"));
     }
-    let clients = spawn_core(CoreSpec::new(2), move || echo_clients(addr, certificate));
+    let clients = spawn_core(CoreSpec::new(2), move || echo_clients(addr, tls));
     let client = clients.expect("client core").join().expect("clients");
     stop.store(true, Ordering::Relaxed);
     let servers: Vec<_> = servers

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::storage::{AppendBench, ReadBench, RecoveryBench};
 use clap::Args;
 use felix_uring_cli::CommandError;
-use storage_uring::bench::{AppendBench, ReadBench, RecoveryBench};
 
 use super::cell::FileState;
 use crate::units::{parse_bytes, parse_duration};

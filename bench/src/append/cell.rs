@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use super::{AppendArgs, AppendBench, FILE_BYTES, FILES_MAX, RawFiles, WARM_UP};
 use crate::meter::Spread;
+use crate::storage::{AppendReport, bench_append};
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
-use storage_uring::bench::{AppendReport, bench_append};
 
 /// When the segment files that a workload writes to are filled with zeros in preparation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,9 +10,9 @@ mod table;
 use std::io::Write;
 use std::time::Duration;
 
+use crate::storage::{AppendBench, RawFiles};
 use felix_uring_cli::CommandError;
 use serde::{Deserialize, Serialize};
-use storage_uring::bench::{AppendBench, RawFiles};
 
 pub use args::AppendArgs;
 pub use cell::AppendCell;

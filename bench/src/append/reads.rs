@@ -1,10 +1,10 @@
 //! Measures reads: at the tail of logs that are being written, and from disk.
 
-use anyhow::Result;
-use serde::{Deserialize, Serialize};
-use storage_uring::bench::{
+use crate::storage::{
     ReadBench, ReadReport, ReplayReport, bench_read, bench_replay, bench_sharded_replay,
 };
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
 
 use super::AppendBench;
 use super::cell::{Bench, FileState};

@@ -1,8 +1,8 @@
 //! Measures the recovery of idle shards: its duration, and the memory that a shard takes afterwards.
 
+use crate::storage::{RecoveryBench, RecoveryRun, bench_recovery};
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
-use storage_uring::bench::{RecoveryBench, RecoveryRun, bench_recovery};
 
 use super::cell::Bench;
 use crate::meter::Spread;

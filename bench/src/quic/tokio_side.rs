@@ -1,5 +1,5 @@
 //! QUIC bulk, echo and handshake benchmarks over tokio and quinn, for comparison with
-//! `felix_uring_server::quic::probe`.
+//! `crate::transport::probe`.
 //!
 //! That module runs them over the broker's own QUIC driver, with the same certificate, cipher order, transport settings
 //! and messages. That module uses one core, so the runtime here has one thread.
@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
-use bytes::Bytes;
-use felix_uring_server::quic::probe::{
+use crate::transport::probe::{
     BULK_PART_BYTES, Latencies, ProbeIdentity, ProbeReport, Span, client_tls,
 };
+use anyhow::{Context, Result};
+use bytes::Bytes;
 use felix_uring_server::quic::{ConnStats, TransportSettings};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 

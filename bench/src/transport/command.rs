@@ -4,9 +4,9 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::transport::probe::ProbeReport;
 use anyhow::Result;
 use clap::Args;
-use felix_uring_server::quic::probe::ProbeReport;
 use serde::{Deserialize, Serialize};
 
 use super::measure::{Shape, measure};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use crate::transport::probe::{self, ProbeReport};
 use anyhow::{Context, Result};
 use felix_uring_client::any_local;
-use felix_uring_server::quic::probe::{self, ProbeReport};
 use felix_uring_server::quic::{TransportSettings, bind_udp};
 
 use super::server::{ServerProcess, Side};

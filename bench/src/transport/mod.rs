@@ -2,6 +2,7 @@
 
 mod command;
 mod measure;
+pub(crate) mod probe;
 mod server;
 
 pub use command::{QuicArgs, run_quic};

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
+use crate::transport::probe::{self, ProbeIdentity, ProbeReport};
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
 use felix_uring_server::local_cluster::ChildProcess;
-use felix_uring_server::quic::probe::{self, ProbeIdentity, ProbeReport};
 use felix_uring_server::quic::{TransportSettings, UdpIo};
 use serde::{Deserialize, Serialize};
 

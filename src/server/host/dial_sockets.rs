@@ -144,7 +144,7 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::quic::probe::{ProbeIdentity, client_tls};
+    use crate::quic::test_tls;
     use crate::quic::{ConnId, PumpConfig, SharedKeys, TransportSettings, client_config};
 
     const LOOPBACK: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
@@ -160,7 +160,7 @@ mod tests {
         fn new() -> Self {
             let keys = SharedKeys::from_bytes([7; SharedKeys::BYTES]);
             let mut pump = Pump::new(PumpConfig::new(0, 1, keys)).unwrap();
-            let tls = client_tls(ProbeIdentity::generate().unwrap().certificate()).unwrap();
+            let (_, tls) = test_tls::server_and_client();
             let transport = TransportSettings::peer_link().build().unwrap();
             Self {
                 sockets: DialSockets::open(&mut pump, LOOPBACK).unwrap(),

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use quinn_udp::{RecvMeta, Transmit};
 
-use super::probe::{ProbeIdentity, client_tls};
+use super::test_tls;
 use super::*;
 
 /// One end of a path that loses nothing and delivers batches whole, whatever the host's socket buffers and offloads.
@@ -102,13 +102,10 @@ fn connect() -> (Pump, Pump, ConnId, Instant) {
 }
 
 fn connect_over(io: impl Fn(usize) -> Box<dyn DatagramIo>) -> (Pump, Pump, ConnId, Instant) {
-    let identity = ProbeIdentity::generate().unwrap();
+    let (server_tls, client_tls) = test_tls::server_and_client();
     let transport = TransportSettings::peer_link().build().unwrap();
-    let config = client_config(
-        client_tls(identity.certificate()).unwrap(),
-        transport.clone(),
-    );
-    let tls = ServerTls::Strict(identity.server_tls().unwrap());
+    let config = client_config(client_tls, transport.clone());
+    let tls = ServerTls::Strict(server_tls);
     let (mut server, listener) = pump(io(0), Some(ServerSetup { tls, transport }));
     let ((mut client, endpoint), mut now) = (pump(io(1), None), Instant::now());
     let addr = server.local_addr(listener).unwrap();

@@ -17,7 +17,6 @@ mod hello;
 mod keys;
 mod mmsg;
 mod outbox;
-pub mod probe;
 mod pump;
 mod receive;
 mod report;
@@ -43,3 +42,5 @@ pub use wait::SPIN_BUDGET;
 
 #[cfg(test)]
 mod contention_tests;
+#[cfg(test)]
+pub(crate) mod test_tls;

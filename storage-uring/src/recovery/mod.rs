@@ -645,7 +645,7 @@ fn log_report(report: &RecoveryReport) {
 }
 
 /// Returns the ended scan threads' freed memory to the OS, since no other thread would reuse their malloc arenas.
-pub(crate) fn release_free_memory() {
+pub fn release_free_memory() {
     #[cfg(target_env = "gnu")]
     // SAFETY: takes no pointer; frees nothing that is in use.
     unsafe {

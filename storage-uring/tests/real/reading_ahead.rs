@@ -180,25 +180,6 @@ fn a_read_over_a_cut_gives_nothing_that_was_cut() {
 }
 
 #[test]
-fn a_replay_of_lone_records_reads_little_more_than_their_blocks() {
-    let [written, rewritten] =
-        storage_uring::bench::bench_replay(disk_dir().path(), 900).expect("runs");
-    assert!(written.subscriber < written.stored * 11 / 10, "{written:?}");
-    assert!(rewritten.subscriber < rewritten.stored * 3, "{rewritten:?}");
-    assert!(written.group < written.stored * 4, "{written:?}");
-}
-
-#[test]
-fn logs_that_are_replayed_side_by_side_share_their_blocks() {
-    let replay =
-        storage_uring::bench::bench_sharded_replay(disk_dir().path(), 64, 600).expect("runs");
-    assert!(replay.all_logs < 3.0, "{replay:?}");
-    assert!(replay.one_log > 10.0, "{replay:?}");
-    assert!(replay.one_log_regrouped < 3.0, "{replay:?}");
-    assert!(replay.all_logs_regrouped < 3.0, "{replay:?}");
-}
-
-#[test]
 fn readers_that_share_blocks_see_what_is_written_behind_them() {
     let dir = disk_dir();
     on_core(cold(dir.path()), |storage| async move {

@@ -4,5 +4,5 @@ mod faults;
 mod handshake;
 mod lifecycle;
 mod paths;
-mod support;
+pub mod support;
 mod transfer;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::ConnStats;
+use felix_uring_server::quic::ConnStats;
 
 /// Samples of latency kept; later ones replace the oldest.
 const LATENCY_SAMPLES: usize = 1 << 20;

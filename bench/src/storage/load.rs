@@ -7,12 +7,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use serde::Serialize;
 use shard_executor::Signal;
 use shard_executor::rt::{sleep, yield_if_needed, yield_now};
+use storage_uring::{Append, Completion, LogRef, Storage, StorageConfig, StorageError, SyncMethod};
 
 use super::{Percentiles, Result, failed, in_scratch_dir, thread_cpu, with_storage};
-use crate::config::{StorageConfig, SyncMethod};
-use crate::driver::Storage;
-use crate::error::StorageError;
-use crate::machine::{Append, Completion, LogRef};
 
 /// The most commit sizes that are recorded in `AppendReport::sizes`.
 const SIZES_MAX: usize = 1 << 16;

@@ -10,11 +10,11 @@ use io_uring::{IoUring, opcode, squeue, types};
 use serde::Serialize;
 use shard_executor::topology::pin_current_thread;
 use std::os::fd::AsRawFd;
+use storage_uring::StorageError;
+use storage_uring::format::align_up;
+use storage_uring::slab::SlabWriter;
 
 use super::{Percentiles, Result, failed, thread_cpu};
-use crate::error::StorageError;
-use crate::format::align_up;
-use crate::slab::SlabWriter;
 
 /// What a probe measured.
 #[derive(Debug, Clone, Default, Serialize)]

@@ -2,7 +2,7 @@
 //! broker's QUIC driver), without a broker.
 //!
 //! The load tool runs a server and a client of this module in two processes, and compares the results with those of the
-//! same benchmarks over `quinn` on `tokio`. The broker uses nothing here.
+//! same benchmarks over `quinn` on `tokio`.
 
 mod report;
 mod tls;
@@ -13,13 +13,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use shard_executor::rt;
-
-use super::{
+use felix_uring_server::quic::{
     CloseReason, ConnId, ConnStats, EndpointId, EndpointSpec, Pump, PumpConfig, PumpEvent, ReadEnd,
-    ServerSetup, ServerTls, SharedKeys, StreamError, StreamId, TransportSettings, UdpIo,
-    client_config,
+    ServerSetup, ServerTls, SetupError, SharedKeys, StreamError, StreamId, TransportSettings,
+    UdpIo, client_config,
 };
+use shard_executor::rt;
 
 pub use report::{Latencies, ProbeReport, Span, process_cpu_seconds};
 pub use tls::{ProbeIdentity, client_tls};
@@ -36,7 +35,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 pub enum ProbeError {
     /// The socket could not be set up, or a setting is invalid.
     #[error(transparent)]
-    Setup(#[from] super::SetupError),
+    Setup(#[from] SetupError),
     /// The address or server name is invalid.
     #[error("cannot dial: {0}")]
     Connect(#[from] quinn_proto::ConnectError),
@@ -198,7 +197,7 @@ impl Client {
         } else {
             SocketAddr::from(([0u16; 8], 0))
         };
-        let io = UdpIo::bind(local).map_err(super::SetupError::Socket)?;
+        let io = UdpIo::bind(local).map_err(SetupError::Socket)?;
         Ok(Self {
             end: End::new(io, None, spin)?,
             alarm: rt::Alarm::new(),

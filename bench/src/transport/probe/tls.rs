@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use felix_uring_server::tls::crypto_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use super::ProbeError;
-use crate::tls::crypto_provider;
 
 /// A certificate for `localhost` made for one run.
 #[derive(Clone)]

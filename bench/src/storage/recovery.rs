@@ -4,10 +4,10 @@ use std::path::Path;
 use std::time::Instant;
 
 use serde::Serialize;
+use storage_uring::recovery::{recover, release_free_memory};
 
 use super::reads::{on_core, segments, write};
 use super::{ReadBench, Result, failed, in_scratch_dir};
-use crate::recovery::{recover, release_free_memory};
 
 /// Parameters of `bench_recovery`.
 #[derive(Debug, Clone)]

@@ -7,15 +7,11 @@ use std::time::Instant;
 
 use serde::Serialize;
 use shard_executor::rt::yield_if_needed;
+use storage_uring::datadir::Layout;
+use storage_uring::{Append, LogRef, Storage, StorageConfig, StorageError, recover};
 
 use super::probes::raw_read;
 use super::{RawReport, Result, failed, in_scratch_dir, thread_cpu, with_storage};
-use crate::config::StorageConfig;
-use crate::datadir::Layout;
-use crate::driver::Storage;
-use crate::error::StorageError;
-use crate::machine::{Append, LogRef};
-use crate::recovery::recover;
 
 /// Parameters of `bench_read`.
 #[derive(Debug, Clone)]

@@ -5,13 +5,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use shard_executor::rt::{sleep, spawn_local, yield_now};
+use storage_uring::datadir::Layout;
+use storage_uring::{LogRef, Storage, StorageError};
 
 use super::reads::{on_core, payload, write};
 use super::{ReadBench, Result, failed, in_scratch_dir};
-use crate::datadir::Layout;
-use crate::driver::Storage;
-use crate::error::StorageError;
-use crate::machine::LogRef;
 
 const PAYLOAD_BYTES: usize = 100;
 const REWRITE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -167,4 +165,32 @@ async fn replay_side_by_side(storage: &Storage, logs: &[LogRef], bench: &ReadBen
         payload_bytes += reader.await?;
     }
     Ok((storage.stats().read_bytes - before) as f64 / payload_bytes.max(1) as f64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Beside the test program, because the system's temporary directory may not support direct I/O.
+    fn disk_dir() -> tempfile::TempDir {
+        let program = std::env::current_exe().unwrap();
+        tempfile::tempdir_in(program.parent().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_replay_of_lone_records_reads_little_more_than_their_blocks() {
+        let [written, rewritten] = bench_replay(disk_dir().path(), 900).expect("runs");
+        assert!(written.subscriber < written.stored * 11 / 10, "{written:?}");
+        assert!(rewritten.subscriber < rewritten.stored * 3, "{rewritten:?}");
+        assert!(written.group < written.stored * 4, "{written:?}");
+    }
+
+    #[test]
+    fn logs_that_are_replayed_side_by_side_share_their_blocks() {
+        let replay = bench_sharded_replay(disk_dir().path(), 64, 600).expect("runs");
+        assert!(replay.all_logs < 3.0, "{replay:?}");
+        assert!(replay.one_log > 10.0, "{replay:?}");
+        assert!(replay.one_log_regrouped < 3.0, "{replay:?}");
+        assert!(replay.all_logs_regrouped < 3.0, "{replay:?}");
+    }
 }

@@ -15,13 +15,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use shard_executor::rt::{CoreSpec, spawn_core};
-
-use crate::config::StorageConfig;
-use crate::driver::Storage;
-use crate::error::StorageError;
-use crate::machine::LogRef;
-use crate::name::{LogKind, LogName};
-use crate::recovery::recover;
+use storage_uring::{LogKind, LogName, LogRef, Storage, StorageConfig, StorageError, recover};
 
 pub use load::{AppendBench, AppendReport, bench_append};
 pub use probes::{RawFiles, RawReport};
