@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::io::Write;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -13,7 +12,7 @@ use crate::append::{AppendArgs, run_append};
 use crate::cache::{CacheArgs, run_cache, run_cache_on};
 use crate::compare::{CompareArgs, run_compare};
 use crate::failover::{FailoverArgs, run_failover};
-use crate::forward::{BesideArgs, ForwardArgs, Launch, run_beside, run_launched};
+use crate::forward::{BesideArgs, ForwardArgs, run_beside, run_forward};
 use crate::group::{GroupArgs, run_group};
 use crate::idle::{IdleArgs, run_idle};
 use crate::interrupt;
@@ -23,7 +22,7 @@ use crate::loopback::{self, ETHERNET_MTU};
 use crate::lose::{LoseArgs, run_lose};
 use crate::merge::{MergeArgs, run_merge};
 use crate::peers::{PeersArgs, run_peers};
-use crate::plot::{PlotArgs, run_overlay};
+use crate::plot::{PlotArgs, run_plot};
 use crate::relay::{IngressArgs, ListenerArgs, OwnerArgs, run_ingress, run_owner};
 use crate::remote::RemoteArgs;
 use crate::replicate::{ReplicateArgs, run_replicate};
@@ -65,15 +64,13 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Publish to brokers, check every record, report
-    Forward {
-        #[command(flatten)]
-        args: Box<ForwardArgs>,
-        #[command(flatten)]
-        launch: Box<Launch>,
-        /// The addresses of `--addr` after the first.
-        #[arg(skip)]
-        more_addrs: Vec<SocketAddr>,
-    },
+    #[command(
+        mut_arg("addr", |arg| arg.help("Client addresses of a running cluster, separated by commas; each publish goes to one that does not own its shard")),
+        mut_arg("admin", |arg| arg.help("Admin addresses of the running cluster's brokers, for their resource usage and settings")),
+        mut_arg("namespace", |arg| arg.help("Namespace of the stream")),
+        mut_arg("stream", |arg| arg.help("Stream of the running cluster; required with --addr"))
+    )]
+    Forward(Box<ForwardArgs>),
     /// The same load on Redis Streams, NATS JetStream and this broker
     Peers(PeersArgs),
     /// Recommend cores and queue depth for this host, or find the rate that a running cluster holds
@@ -227,7 +224,7 @@ fn parse_and_record(args: Vec<OsString>) -> Result<Cli, clap::Error> {
             invocation::record(command, matches);
         }
         let access = match &cli.command {
-            Command::Forward { launch, .. } => Some(&launch.admin_access),
+            Command::Forward(args) => Some(&args.remote.admin_access),
             Command::Cache { remote, .. }
             | Command::Subscribe { remote, .. }
             | Command::Group { remote, .. } => Some(&remote.admin_access),
@@ -246,20 +243,10 @@ fn parse_and_record(args: Vec<OsString>) -> Result<Cli, clap::Error> {
             args.may_widen =
                 matches.value_source("in_flight") == Some(clap::parser::ValueSource::DefaultValue);
         }
-        if let Command::Forward {
-            more_addrs, launch, ..
-        } = &mut cli.command
-        {
-            launch.token_file = token_file();
-            launch.reaches_every_core = matches.value_source("connections")
+        if let Command::Forward(args) = &mut cli.command {
+            args.token_file = token_file();
+            args.reaches_every_core = matches.value_source("connections")
                 == Some(clap::parser::ValueSource::DefaultValue);
-            more_addrs.extend(
-                matches
-                    .get_many::<SocketAddr>("addr")
-                    .into_iter()
-                    .flatten()
-                    .skip(1),
-            );
         }
     }
     Ok(cli)
@@ -283,11 +270,7 @@ fn with_default(mut args: Vec<OsString>) -> Vec<OsString> {
 fn dispatch(command: &Command, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let done = |ran: anyhow::Result<()>| ran.map(|()| Exit::Done).map_err(failed);
     match command {
-        Command::Forward {
-            args,
-            launch,
-            more_addrs,
-        } => run_launched(args, launch, more_addrs, out),
+        Command::Forward(args) => run_forward(args, out),
         Command::Sweep(args) => run_sweep(args, out),
         Command::Merge(args) => run_merge(args, out),
         Command::Peers(args) => run_peers(args, out),
@@ -307,7 +290,7 @@ fn dispatch(command: &Command, out: &mut dyn Write) -> Result<Exit, CommandError
         Command::Quic(args) => done(run_quic(args, out)),
         Command::Limits(args) => run_limits(args, out).map(|()| Exit::Done),
         Command::Compare(args) => run_compare(args, out).map(|()| Exit::Done),
-        Command::Plot { args, more } => run_overlay(args, more, out).map(|()| Exit::Done),
+        Command::Plot { args, more } => run_plot(args, more, out).map(|()| Exit::Done),
         Command::RelayOwner(args) => done(run_owner(args.clone())),
         Command::RelayIngress(args) => done(run_ingress(args.clone())),
         Command::FanoutProbe(args) => done(run_fanout(args.clone())),
@@ -427,7 +410,7 @@ mod tests {
             "felix-bench forward --duration 3s",
         ] {
             assert!(
-                matches!(parse(line).unwrap().command, Command::Forward { .. }),
+                matches!(parse(line).unwrap().command, Command::Forward(_)),
                 "{line}"
             );
         }
@@ -462,14 +445,15 @@ mod tests {
             "felix-bench --stream=stream/a/b/c --rate 5",
             "felix-bench --addr 127.0.0.1:1 --server-name= --tenant a --namespace b --stream c",
         ] {
-            let Ok(Command::Forward { args, .. }) = in_shell(line) else {
+            let Ok(Command::Forward(args)) = in_shell(line) else {
                 panic!("{line}: {:?}", in_shell(line));
             };
+            let args = args.remote;
             assert_eq!(
                 [&args.tenant, &args.namespace, &args.stream],
                 ["a", "b", "c"]
             );
-            assert_eq!(args.addr, Some(([127, 0, 0, 1], 1).into()));
+            assert_eq!(args.addr[0].addr, ([127, 0, 0, 1], 1).into());
             assert_eq!(args.ca, Some("ca.pem".into()));
             assert!(
                 args.token.is_some() && args.server_name.is_empty(),
@@ -497,11 +481,11 @@ mod tests {
 
     #[test]
     fn the_variables_alone_do_not_send_the_load_to_their_cluster() {
-        let Ok(Command::Forward { args, .. }) = in_shell("felix-bench forward -- --spin-us 0")
-        else {
+        let Ok(Command::Forward(args)) = in_shell("felix-bench forward -- --spin-us 0") else {
             panic!("no forward");
         };
-        assert_eq!((args.addr, args.serve.serve_flags.len()), (None, 2));
+        assert!(args.starts_brokers());
+        assert_eq!(args.serve.serve_flags.len(), 2);
     }
 
     #[test]
@@ -514,7 +498,7 @@ mod tests {
             "felix-bench --addr 127.0.0.1:1 --ca x --token y --verify log",
             "felix-bench --replicas 3",
         ] {
-            let Command::Forward { args, .. } = parse(line).unwrap().command else {
+            let Command::Forward(args) = parse(line).unwrap().command else {
                 panic!("{line}");
             };
             assert_eq!(args.check().unwrap_err().exit, Exit::Usage, "{line}");

@@ -18,7 +18,7 @@ use crate::report::{count, micros, read_json};
     felix-bench compare --all before.json after.json\n\n\
     The ratio is the second by the first. Runs of different workloads are compared with a warning.\n\
     Noise is judged by a t-test over the rounds (95 %), which cannot see a host drift between the runs.")]
-pub struct CompareArgs {
+pub(crate) struct CompareArgs {
     /// The earlier report
     pub a: PathBuf,
     /// The later report
@@ -30,7 +30,7 @@ pub struct CompareArgs {
 
 /// One field, with its value in each report.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Field {
+pub(crate) struct Field {
     /// The field's path in the JSON, such as `brokers.0.cpu_s`.
     pub path: String,
     /// The value in the first report, if it has the field.
@@ -41,7 +41,7 @@ pub struct Field {
 
 impl Field {
     /// `b / a`, if both are numbers.
-    pub fn ratio(&self) -> Option<f64> {
+    pub(crate) fn ratio(&self) -> Option<f64> {
         let (a, b) = (self.a.as_ref()?.as_f64()?, self.b.as_ref()?.as_f64()?);
         (a != 0.0).then(|| b / a)
     }
@@ -58,7 +58,7 @@ impl Field {
 }
 
 /// Every leaf field of either report, in the order of the first.
-pub fn fields(a: &Value, b: &Value) -> Vec<Field> {
+pub(crate) fn fields(a: &Value, b: &Value) -> Vec<Field> {
     let (mut left, mut right) = (Vec::new(), Vec::new());
     leaves("", a, &mut left);
     leaves("", b, &mut right);
@@ -201,7 +201,7 @@ fn write_headlines(reports: [&Value; 2], out: &mut dyn Write) -> std::io::Result
     writeln!(out)
 }
 
-pub fn run_compare(args: &CompareArgs, out: &mut dyn Write) -> Result<(), CommandError> {
+pub(crate) fn run_compare(args: &CompareArgs, out: &mut dyn Write) -> Result<(), CommandError> {
     let (a, b) = (read(&args.a)?, read(&args.b)?);
     for (what, key) in [("forms", "schema"), ("workloads", "workload")] {
         if a[key] != b[key] {

@@ -8,7 +8,7 @@ use shard_executor::rt;
 use crate::sys::os_result;
 
 /// CPU seconds the calling thread has used.
-pub fn thread_cpu_seconds() -> f64 {
+pub(crate) fn thread_cpu_seconds() -> f64 {
     // SAFETY: an all-zero `rusage` is a valid value, and the call only writes into it.
     let usage = unsafe {
         let mut usage: libc::rusage = std::mem::zeroed();
@@ -21,7 +21,7 @@ pub fn thread_cpu_seconds() -> f64 {
 
 /// A thread's scheduling policy, for when it has to share its CPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum CpuShare {
+pub(crate) enum CpuShare {
     /// The default policy.
     #[default]
     Usual,
@@ -34,7 +34,7 @@ pub enum CpuShare {
 
 impl CpuShare {
     /// Applies this policy to the calling thread.
-    pub fn apply(self) -> std::io::Result<()> {
+    pub(crate) fn apply(self) -> std::io::Result<()> {
         match self {
             Self::Usual => Ok(()),
             Self::GivesWay => run_at_idle_priority(),
@@ -63,7 +63,7 @@ fn run_at_idle_priority() -> std::io::Result<()> {
 }
 
 /// The CPU seconds of another process, from the scheduler's statistics; `None` if it has exited.
-pub fn process_cpu_seconds_of(pid: u32) -> Option<f64> {
+pub(crate) fn process_cpu_seconds_of(pid: u32) -> Option<f64> {
     let tasks = process(pid)?.tasks().ok()?.flatten();
     let ns: u64 = tasks
         .filter_map(|task| Some(task.schedstat().ok()?.sum_exec_runtime))
@@ -76,7 +76,7 @@ fn process(pid: u32) -> Option<Process> {
 }
 
 /// Resident bytes of a process; `None` when it has gone.
-pub fn resident_bytes_of(pid: u32) -> Option<u64> {
+pub(crate) fn resident_bytes_of(pid: u32) -> Option<u64> {
     Some(process(pid)?.status().ok()?.vmrss? * 1024)
 }
 
@@ -104,7 +104,7 @@ pub(crate) fn on_executor<T: Send + 'static>(
 
 /// The CPUs to which a benchmark pins its brokers and its load generator.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CpuPlan {
+pub(crate) struct CpuPlan {
     /// For each broker, the CPUs of its cores. Broker 0 is the ingress, which forwards the publishes.
     pub brokers: Vec<Vec<usize>>,
     /// The load generator's CPU.
@@ -127,7 +127,7 @@ impl CpuPlan {
 /// Places brokers and the load generator on `cpus`, which is in order of preference. When there are too few, the
 /// forwarding broker keeps a CPU of its own and the load generator shares one with an owner: those two together use
 /// about as much CPU as the forwarding broker.
-pub fn plan_cpus(cpus: &[usize], brokers: usize, cores_per_broker: usize) -> CpuPlan {
+pub(crate) fn plan_cpus(cpus: &[usize], brokers: usize, cores_per_broker: usize) -> CpuPlan {
     let cpus = if cpus.is_empty() { &[0][..] } else { cpus };
     let count = cpus.len();
     let mut next = 0;
@@ -159,7 +159,7 @@ pub fn plan_cpus(cpus: &[usize], brokers: usize, cores_per_broker: usize) -> Cpu
 }
 
 /// The CPUs this process may use, in the order in which a broker would pin its cores to them.
-pub fn usable_cpus() -> Vec<usize> {
+pub(crate) fn usable_cpus() -> Vec<usize> {
     use shard_executor::topology::{CoreRequest, Topology, allowed_cpus, place};
     let allowed = allowed_cpus().unwrap_or_default();
     let ordered = Topology::read_host().ok().and_then(|topology| {

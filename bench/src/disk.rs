@@ -19,12 +19,12 @@ use crate::cpu::thread_cpu_seconds;
 use crate::meter::Latency;
 
 /// The block size for O_DIRECT: file offsets, write lengths and buffer addresses are multiples of it.
-pub const ALIGN_BYTES: usize = 4096;
+pub(crate) const ALIGN_BYTES: usize = 4096;
 /// The size of each write with which a new file is filled with zeros.
 const FILL_BYTES: usize = 4 << 20;
 
 /// A buffer that is aligned for O_DIRECT.
-pub struct AlignedBuffer {
+pub(crate) struct AlignedBuffer {
     /// One block longer than `len`, so that it contains `len` aligned bytes at any allocation address.
     memory: Vec<u8>,
     len: usize,
@@ -32,28 +32,24 @@ pub struct AlignedBuffer {
 
 impl AlignedBuffer {
     /// Zeroed memory of at least `len` bytes.
-    pub fn new(len: usize) -> Self {
+    pub(crate) fn new(len: usize) -> Self {
         let len = len.max(1).next_multiple_of(ALIGN_BYTES);
         let memory = vec![0; len + ALIGN_BYTES];
         Self { memory, len }
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
-    pub fn bytes_mut(&mut self) -> &mut [u8] {
+    pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
         let start = self.memory.as_ptr().align_offset(ALIGN_BYTES);
         &mut self.memory[start..][..self.len]
     }
 }
 
 /// Makes a file of `bytes`, every block of it written, and opens it for durable direct writes.
-pub fn create_written_file(path: &Path, bytes: u64) -> io::Result<File> {
+pub(crate) fn create_written_file(path: &Path, bytes: u64) -> io::Result<File> {
     let mut plain = File::create(path)?;
     let zeros = vec![0u8; FILL_BYTES];
     let mut left = bytes;
@@ -72,7 +68,7 @@ pub fn create_written_file(path: &Path, bytes: u64) -> io::Result<File> {
 }
 
 /// A write that finished.
-pub struct WriteDone {
+pub(crate) struct WriteDone {
     /// The tag that the write was started with.
     pub tag: u64,
     /// The buffer, to be filled again.
@@ -88,7 +84,7 @@ struct InKernel {
 }
 
 /// An io_uring that makes durable writes to one file.
-pub struct WriteRing {
+pub(crate) struct WriteRing {
     // `drop` waits for all writes in flight before the ring and the buffers are freed.
     ring: IoUring,
     file: File,
@@ -98,7 +94,7 @@ pub struct WriteRing {
 
 impl WriteRing {
     /// Creates a ring for `file` that allows at most `depth` writes in flight.
-    pub fn new(file: File, depth: usize) -> io::Result<Self> {
+    pub(crate) fn new(file: File, depth: usize) -> io::Result<Self> {
         let depth = depth.clamp(1, 1024);
         let ring = IoUring::new(depth.next_power_of_two() as u32)?;
         Ok(Self {
@@ -110,7 +106,7 @@ impl WriteRing {
     }
 
     /// A descriptor that becomes readable when a write finished.
-    pub fn eventfd(&self) -> io::Result<OwnedFd> {
+    pub(crate) fn eventfd(&self) -> io::Result<OwnedFd> {
         // SAFETY: plain system call without pointers.
         let raw = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
         if raw < 0 {
@@ -125,17 +121,17 @@ impl WriteRing {
     }
 
     /// Whether another write may be started.
-    pub fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         self.in_kernel < self.slots.len()
     }
 
     /// The number of writes in flight.
-    pub fn in_kernel(&self) -> usize {
+    pub(crate) fn in_kernel(&self) -> usize {
         self.in_kernel
     }
 
     /// Submits a write of a buffer's first `len` bytes. Requires [`Self::has_room`].
-    pub fn start(
+    pub(crate) fn start(
         &mut self,
         tag: u64,
         mut buffer: AlignedBuffer,
@@ -177,18 +173,18 @@ impl WriteRing {
     }
 
     /// Blocks until at least one write finished.
-    pub fn wait(&mut self) -> io::Result<()> {
+    pub(crate) fn wait(&mut self) -> io::Result<()> {
         self.submit(1)
     }
 
     /// Whether a write finished and was not reaped.
-    pub fn has_finished(&self) -> bool {
+    pub(crate) fn has_finished(&self) -> bool {
         // SAFETY: `is_empty` consumes no completion, and only one thread uses the ring.
         !unsafe { self.ring.completion_shared() }.is_empty()
     }
 
     /// Calls `each` for every completed write.
-    pub fn reap(&mut self, mut each: impl FnMut(WriteDone)) {
+    pub(crate) fn reap(&mut self, mut each: impl FnMut(WriteDone)) {
         for entry in self.ring.completion() {
             let slot = usize::try_from(entry.user_data()).unwrap_or(usize::MAX);
             let Some(InKernel { tag, buffer, len }) =
@@ -228,7 +224,7 @@ impl Drop for WriteRing {
 
 /// The result of a disk measurement.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct DiskRate {
+pub(crate) struct DiskRate {
     /// Durable writes a second.
     pub writes_per_s: f64,
     /// Bytes a second, in MB.
@@ -242,7 +238,7 @@ pub struct DiskRate {
 }
 
 /// Overwrites a file of `file_bytes` cyclically for `duration`, with `depth` writes of `write_bytes` in flight.
-pub fn measure_disk(
+pub(crate) fn measure_disk(
     path: &Path,
     file_bytes: u64,
     write_bytes: usize,

@@ -28,7 +28,7 @@ const SETTLE: Duration = Duration::from_secs(5);
     felix-bench idle\n\n  \
     # As many without followers\n  \
     felix-bench idle --replicas 1")]
-pub struct IdleArgs {
+pub(crate) struct IdleArgs {
     /// Shards of the one stream
     #[arg(long, default_value_t = 1000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=20_000))]
     pub shards: u32,
@@ -48,7 +48,7 @@ pub struct IdleArgs {
 
 /// The resource usage of one broker.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct BrokerIdle {
+pub(crate) struct BrokerIdle {
     /// The broker's node id.
     pub node: String,
     /// CPU seconds of all its threads during the measurement.
@@ -67,7 +67,7 @@ pub struct BrokerIdle {
 
 /// The results of a run.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct IdleReport {
+pub(crate) struct IdleReport {
     /// The name and version of the report's format.
     pub schema: String,
     /// Shards of the stream.
@@ -84,7 +84,7 @@ pub struct IdleReport {
     pub host: Host,
 }
 
-pub fn run_idle(args: &IdleArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+pub(crate) fn run_idle(args: &IdleArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     if args.replicas > u16::from(args.brokers) {
         return Err(CommandError::usage("--replicas cannot exceed --brokers"));
     }

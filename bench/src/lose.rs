@@ -45,7 +45,7 @@ const RELEASED: &str = "felix_forwards_unknown_total{cause=\"connection_lost\"}"
     felix-bench lose --connections 16 --in-flight 64 -- --peer-idle-timeout-ms 1000 --peer-keep-alive-ms 250\n\n\
     Detection is the silence the brokers are told to tolerate (peer-idle-timeout-ms); release is what\n\
     the broker itself takes from there until the last waiting request is answered.")]
-pub struct LoseArgs {
+pub(crate) struct LoseArgs {
     /// How many times the owner is killed
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub rounds: u32,
@@ -74,7 +74,7 @@ pub struct LoseArgs {
 
 /// The measurements for one kill of the owner.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Loss {
+pub(crate) struct Loss {
     /// From the kill until the ingress had declared the connection lost; accurate to a few milliseconds.
     pub detected_ms: f64,
     /// From the detection until the last pending request was answered, as the ingress measured it.
@@ -86,7 +86,7 @@ pub struct Loss {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct LoseReport {
+pub(crate) struct LoseReport {
     /// The name and version of the report's format.
     pub schema: String,
     /// Every kill.
@@ -105,7 +105,7 @@ pub struct LoseReport {
     pub findings: Vec<String>,
 }
 
-pub fn run_lose(args: &LoseArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+pub(crate) fn run_lose(args: &LoseArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let report = measure(args).map_err(failed)?;
     let text = render(&report);
     args.output.finish(out, &text, &report, report.clean)

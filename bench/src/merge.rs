@@ -11,9 +11,8 @@ use time::format_description::well_known::Rfc3339;
 
 use crate::forward::Bottleneck;
 use crate::meter::{Latency, Spread, merge_series};
-use crate::report::{self, BrokerFacts, Described, RunReport, RunResult};
+use crate::report::{self, RunReport, RunResult};
 use crate::run_args::OutputArgs;
-use crate::verify::Unverified;
 
 /// The time between two rounds that start by the clock, in which a load ends and connects again.
 pub(crate) const ROUND_GAP: Duration = Duration::from_secs(3);
@@ -62,24 +61,6 @@ pub(crate) struct RoundDetail {
     pub histogram: Vec<(u64, u64)>,
 }
 
-/// The fields of a `Described` report that can be merged.
-#[derive(Clone, Deserialize)]
-struct Part {
-    #[serde(flatten)]
-    report: RunReport,
-    mergeable: Mergeable,
-    forwarded_share: Option<f64>,
-    bottleneck: Bottleneck,
-    #[serde(default)]
-    cluster: Vec<BrokerFacts>,
-    packet_bytes: Option<u16>,
-    #[serde(default)]
-    unknown: Vec<String>,
-    unverified: Option<Unverified>,
-    #[serde(default)]
-    warnings: Vec<String>,
-}
-
 pub(crate) fn run_merge(args: &MergeArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let mut all = read(&args.reports[0])?;
     for path in &args.reports[1..] {
@@ -87,35 +68,35 @@ pub(crate) fn run_merge(args: &MergeArgs, out: &mut dyn Write) -> Result<Exit, C
             |why| CommandError::usage(format!("{} cannot be merged: {why}", path.display()));
         all.absorb(read(path)?).map_err(refused)?;
     }
-    let all = all.into_described();
-    let text = all.render(report::render);
+    let all = all.with_advice();
+    let text = all.render();
     let output = OutputArgs {
         data_dir: None,
         json: args.json.clone(),
     };
-    match output.finish(out, &text, &all, all.report.verify.is_clean())? {
-        Exit::Done if all.has_unverified() => Ok(Exit::Failed),
+    match output.finish(out, &text, &all, all.verify.is_clean())? {
+        Exit::Done if all.caveats.has_unverified() => Ok(Exit::Failed),
         exit => Ok(exit),
     }
 }
 
-fn read(path: &Path) -> Result<Part, CommandError> {
-    report::read_json(path, "is no report of `forward --start-at`")
+fn read(path: &Path) -> Result<RunReport, CommandError> {
+    const COMPLAINT: &str = "is no report of `forward --start-at`";
+    let report: RunReport = report::read_json(path, COMPLAINT)?;
+    let refused = |why| CommandError::usage(format!("{} {COMPLAINT}: {why}", path.display()));
+    report.merged_details().map_err(refused)?;
+    Ok(report)
 }
 
-impl Part {
-    fn into_described(self) -> Described<RunReport> {
-        Described {
-            packet_bytes: self.packet_bytes,
-            forwarded_share: self.forwarded_share,
-            bottleneck: Some(self.bottleneck),
-            mergeable: Some(self.mergeable),
-            unknown: self.unknown,
-            unverified: self.unverified,
-            warnings: self.warnings,
-            ..Described::new(self.report, self.cluster)
-        }
-        .with_advice()
+impl RunReport {
+    /// The parts that are optional in a report, but that a merge needs.
+    fn merged_details(&self) -> Result<(Mergeable, Bottleneck), &'static str> {
+        let mergeable = self.mergeable.clone().ok_or("missing field `mergeable`")?;
+        let bottleneck = self
+            .bottleneck
+            .clone()
+            .ok_or("missing field `bottleneck`")?;
+        Ok((mergeable, bottleneck))
     }
 
     /// Adds what `other` knows of the cluster and of its own run. One tool may have had `--admin`, and another not.
@@ -129,8 +110,8 @@ impl Part {
                 self.cluster.push(broker.clone());
             }
         }
-        let all = &mut self.report.workload;
-        let more = &other.report.workload;
+        let all = &mut self.workload;
+        let more = &other.workload;
         if all.replicas == 0 {
             all.replicas = more.replicas;
             all.ack.clone_from(&more.ack);
@@ -138,22 +119,24 @@ impl Part {
         if all.cores_per_broker == 0 {
             all.cores_per_broker = more.cores_per_broker;
         }
-        self.unknown.retain(|field| other.unknown.contains(field));
+        self.caveats
+            .unknown
+            .retain(|field| other.caveats.unknown.contains(field));
         self.packet_bytes = self.packet_bytes.max(other.packet_bytes);
-        if let Some(more) = &other.unverified {
-            self.unverified.get_or_insert_default().absorb(more);
+        if let Some(more) = &other.caveats.unverified {
+            self.caveats.unverified.get_or_insert_default().absorb(more);
         }
-        for warning in &other.warnings {
-            if !self.warnings.contains(warning) {
-                self.warnings.push(warning.clone());
+        for warning in &other.caveats.warnings {
+            if !self.caveats.warnings.contains(warning) {
+                self.caveats.warnings.push(warning.clone());
             }
         }
     }
 
-    fn check(&self, other: &Self) -> Result<(), String> {
-        let shape = |it: &Self| {
-            let load = &it.report.workload;
-            let times = (load.warmup_s, load.duration_s, it.mergeable.rounds.len());
+    fn check(&self, ours: &Mergeable, other: &Self, theirs: &Mergeable) -> Result<(), String> {
+        let shape = |it: &Self, detail: &Mergeable| {
+            let load = &it.workload;
+            let times = (load.warmup_s, load.duration_s, detail.rounds.len());
             (
                 load.payload_bytes,
                 load.batch,
@@ -163,24 +146,19 @@ impl Part {
                 times,
             )
         };
-        if shape(self) != shape(other) {
+        if shape(self, ours) != shape(other, theirs) {
             return Err(
                 "its workload differs in more than the number of connections and the rate".into(),
             );
         }
-        if other
-            .mergeable
-            .runs
-            .iter()
-            .any(|it| self.mergeable.runs.contains(it))
-        {
+        if theirs.runs.iter().any(|it| ours.runs.contains(it)) {
             return Err("its run is in an earlier report already".into());
         }
-        let rounds = self.mergeable.rounds.iter().zip(&other.mergeable.rounds);
+        let rounds = ours.rounds.iter().zip(&theirs.rounds);
         let skew_s = rounds
             .map(|(a, b)| (a.started_s - b.started_s).abs())
             .fold(0.0, f64::max);
-        match skew_s > MAX_SKEW * self.report.workload.duration_s {
+        match skew_s > MAX_SKEW * self.workload.duration_s {
             true => Err(format!(
                 "its rounds began up to {skew_s:.1} s apart from the others; give all the same --start-at, with time to connect"
             )),
@@ -189,56 +167,58 @@ impl Part {
     }
 
     fn absorb(&mut self, other: Self) -> Result<(), String> {
-        self.check(&other)?;
+        let (mut ours, bottleneck) = self.merged_details()?;
+        let (theirs, other_bottleneck) = other.merged_details()?;
+        self.check(&ours, &other, &theirs)?;
         self.absorb_description(&other);
-        let (all, more) = (&mut self.report, other.report);
-        let weight =
-            more.result.records as f64 / (all.result.records + more.result.records).max(1) as f64;
+        let weight = other.result.records as f64
+            / (self.result.records + other.result.records).max(1) as f64;
         self.forwarded_share = self
             .forwarded_share
             .zip(other.forwarded_share)
             .map(|(a, b)| a + (b - a) * weight);
         // Each tool saw the brokers' whole work, so one account is kept.
-        if more.brokers.len() > all.brokers.len() {
-            (all.brokers, self.bottleneck.cores) = (more.brokers, other.bottleneck.cores);
+        let mut cores = bottleneck.cores;
+        if other.brokers.len() > self.brokers.len() {
+            (self.brokers, cores) = (other.brokers, other_bottleneck.cores);
         }
-        let generator = self.bottleneck.generator.max(other.bottleneck.generator);
-        if all.workload.mode != more.workload.mode {
-            all.workload.mode = "mixed".into();
+        let generator = bottleneck.generator.max(other_bottleneck.generator);
+        if self.workload.mode != other.workload.mode {
+            self.workload.mode = "mixed".into();
         }
-        all.workload.connections += more.workload.connections;
-        all.workload.rate = sum(all.workload.rate, more.workload.rate);
-        add_counts(&mut all.result, more.result);
-        all.verify.absorb(more.verify);
-        merge_series(&mut all.series, more.series);
-        for (round, more) in all.rounds.iter_mut().zip(more.rounds) {
+        self.workload.connections += other.workload.connections;
+        self.workload.rate = sum(self.workload.rate, other.workload.rate);
+        add_counts(&mut self.result, other.result);
+        self.verify.absorb(other.verify);
+        merge_series(&mut self.series, other.series);
+        for (round, more) in self.rounds.iter_mut().zip(other.rounds) {
             round.records_per_s += more.records_per_s;
             round.mb_per_s += more.mb_per_s;
         }
-        self.mergeable.runs.extend(other.mergeable.runs);
-        for (round, more) in self.mergeable.rounds.iter_mut().zip(other.mergeable.rounds) {
+        ours.runs.extend(theirs.runs);
+        for (round, more) in ours.rounds.iter_mut().zip(theirs.rounds) {
             round.histogram.extend(more.histogram);
         }
-        self.summarise();
-        let cores = std::mem::take(&mut self.bottleneck.cores);
-        self.bottleneck = Bottleneck::new(&self.report.result, generator, cores);
+        self.summarise(&mut ours.rounds);
+        self.mergeable = Some(ours);
+        self.bottleneck = Some(Bottleneck::new(&self.result, generator, cores));
         Ok(())
     }
 
     /// Computes again the figures that cannot be added.
-    fn summarise(&mut self) {
-        let (report, mut all) = (&mut self.report, Latency::new());
-        for (round, detail) in report.rounds.iter_mut().zip(&mut self.mergeable.rounds) {
+    fn summarise(&mut self, details: &mut [RoundDetail]) {
+        let mut all = Latency::new();
+        for (round, detail) in self.rounds.iter_mut().zip(details) {
             let latency = Latency::of_buckets(&detail.histogram);
             (round.latency_us, detail.histogram) = (latency.summary(), latency.buckets());
             all.absorb(&latency);
         }
-        let result = &mut report.result;
-        (result.latency_us, report.latency_curve) = (all.summary(), all.curve());
-        result.records_per_s_spread = Spread::of(report.rounds.iter().map(|it| it.records_per_s));
+        let result = &mut self.result;
+        (result.latency_us, self.latency_curve) = (all.summary(), all.curve());
+        result.records_per_s_spread = Spread::of(self.rounds.iter().map(|it| it.records_per_s));
         result.records_per_s = result.records_per_s_spread.median;
-        result.mb_per_s = Spread::of(report.rounds.iter().map(|it| it.mb_per_s)).median;
-        for broker in &mut report.brokers {
+        result.mb_per_s = Spread::of(self.rounds.iter().map(|it| it.mb_per_s)).median;
+        for broker in &mut self.brokers {
             broker.cpu_s_per_million_records = broker.cpu_s * 1e6 / result.records.max(1) as f64;
             broker.cpu_s_per_gb = broker.cpu_s * 1e9 / result.bytes.max(1) as f64;
         }
@@ -276,7 +256,7 @@ mod tests {
     use crate::report::Round;
 
     /// A run of one second whose records all took equally long.
-    fn part(started_s: f64, records: u64, latency_ns: u64) -> Part {
+    fn part(started_s: f64, records: u64, latency_ns: u64) -> RunReport {
         let mut report = RunReport::default();
         (report.workload.duration_s, report.result.records) = (1.0, records);
         report.rounds = vec![Round {
@@ -287,51 +267,49 @@ mod tests {
             started_s,
             histogram: vec![(latency_ns, records)],
         }];
-        Part {
-            bottleneck: Bottleneck::new(&report.result, Default::default(), Vec::new()),
-            report,
-            mergeable: Mergeable {
-                runs: vec![records.to_string()],
-                rounds,
-            },
-            forwarded_share: None,
-            cluster: Vec::new(),
-            packet_bytes: None,
-            unknown: Vec::new(),
-            unverified: None,
-            warnings: Vec::new(),
-        }
+        let runs = vec![records.to_string()];
+        report.mergeable = Some(Mergeable { runs, rounds });
+        report.bottleneck = Some(Bottleneck::new(
+            &report.result,
+            Default::default(),
+            Vec::new(),
+        ));
+        report
     }
 
     #[test]
     fn rates_are_added_and_percentiles_are_those_of_all_records() {
         let (mut all, mut slow) = (part(5.0, 950, 1000), part(5.01, 50, 2000));
-        slow.report.verify.missing = 1;
+        slow.verify.missing = 1;
         all.absorb(slow).unwrap();
         let RunResult {
             records_per_s,
             latency_us,
             ..
-        } = all.report.result;
+        } = all.result;
         assert_eq!(
             (records_per_s, latency_us.p90, latency_us.p99),
             (1000.0, 1.0, 2.0)
         );
-        assert!(!all.report.verify.is_clean());
+        assert!(!all.verify.is_clean());
     }
 
     #[test]
     fn what_one_report_knows_is_kept() {
         let mut all = part(5.0, 1, 1);
-        all.unknown.push("workload.replicas".into());
+        all.caveats.unknown.push("workload.replicas".into());
         let mut asked = part(5.0, 2, 1);
         let broker =
             r#"{"node_id":"n1","cores":4,"queue_depth":256,"version":"1","commit":"","config":{}}"#;
         asked.cluster.push(serde_json::from_str(broker).unwrap());
-        asked.report.workload.replicas = 3;
-        asked.unverified.get_or_insert_default().add(7, "trimmed");
+        asked.workload.replicas = 3;
+        asked
+            .caveats
+            .unverified
+            .get_or_insert_default()
+            .add(7, "trimmed");
         all.absorb(asked).unwrap();
-        let text = all.into_described().render(report::render);
+        let text = all.render();
         for kept in ["cores 4, queue depth 256", "replicas 3", "7: trimmed"] {
             assert!(text.contains(kept), "{kept}: {text}");
         }
@@ -341,7 +319,7 @@ mod tests {
     #[test]
     fn runs_whose_sum_would_mislead_are_refused() {
         let (mut all, mut larger) = (part(5.0, 1, 1), part(5.0, 2, 1));
-        larger.report.workload.batch += 1;
+        larger.workload.batch += 1;
         for (other, why) in [
             (all.clone(), "already"),
             (part(5.5, 2, 1), "0.5 s apart"),

@@ -15,7 +15,7 @@ const MAX_POINTS: usize = 20_000;
 
 /// Latencies of a run.
 #[derive(Debug, Clone)]
-pub struct Latency(Histogram<u64>);
+pub(crate) struct Latency(Histogram<u64>);
 
 impl Default for Latency {
     fn default() -> Self {
@@ -25,7 +25,7 @@ impl Default for Latency {
 
 impl Latency {
     /// An empty histogram.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         // These bounds and this precision are valid, so this cannot fail.
         let histogram = Histogram::new_with_bounds(1, LONGEST_NS, 3)
             .unwrap_or_else(|_| unreachable!("constant bounds that the histogram takes"));
@@ -56,18 +56,18 @@ impl Latency {
     }
 
     /// Records one latency.
-    pub fn record(&mut self, latency_ns: u64) {
+    pub(crate) fn record(&mut self, latency_ns: u64) {
         self.0.saturating_record(latency_ns.max(1));
     }
 
     /// Merges another histogram into this one.
-    pub fn absorb(&mut self, other: &Latency) {
+    pub(crate) fn absorb(&mut self, other: &Latency) {
         // This cannot fail, since both histograms have the same bounds.
         let _ = self.0.add(&other.0);
     }
 
     /// The latency at `quantile` (0 to 1), in microseconds; 0 if there are no samples.
-    pub fn at(&self, quantile: f64) -> f64 {
+    pub(crate) fn at(&self, quantile: f64) -> f64 {
         if self.0.is_empty() {
             return 0.0;
         }
@@ -75,12 +75,12 @@ impl Latency {
     }
 
     /// The number of samples.
-    pub fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.0.len()
     }
 
     /// The percentiles, maximum and sample count, for the benchmark's report.
-    pub fn summary(&self) -> LatencySummary {
+    pub(crate) fn summary(&self) -> LatencySummary {
         LatencySummary {
             p50: self.at(0.5),
             p90: self.at(0.9),
@@ -93,7 +93,7 @@ impl Latency {
     }
 
     /// Points of the distribution, for the plot: quantile and microseconds.
-    pub fn curve(&self) -> Vec<(f64, f64)> {
+    pub(crate) fn curve(&self) -> Vec<(f64, f64)> {
         let mut points: Vec<(f64, f64)> = (0..100)
             .map(|p| f64::from(p) / 100.0)
             .map(|q| (q, self.at(q)))
@@ -110,7 +110,7 @@ impl Latency {
 
 /// Percentiles in microseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct LatencySummary {
+pub(crate) struct LatencySummary {
     /// The median.
     pub p50: f64,
     /// The 90th percentile.
@@ -129,7 +129,7 @@ pub struct LatencySummary {
 
 /// A quarter of a second of a run; a multiple of that in a round of more than 83 minutes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct SeriesPoint {
+pub(crate) struct SeriesPoint {
     /// The interval's start, in seconds since the end of the warm-up.
     pub t_s: f64,
     /// Records acknowledged.
@@ -175,7 +175,7 @@ pub(crate) fn merge_series(series: &mut Vec<SeriesPoint>, more: Vec<SeriesPoint>
 
 /// Collects the latencies and throughput of one benchmark run.
 #[derive(Debug, Clone)]
-pub struct Meter {
+pub(crate) struct Meter {
     measure_from_ns: u64,
     end_ns: u64,
     latency: Latency,
@@ -197,7 +197,7 @@ pub struct Meter {
 
 impl Meter {
     /// Creates a meter whose *measured time* runs from `measure_from_ns`, the end of the warm-up, to `end_ns`.
-    pub fn new(measure_from_ns: u64, end_ns: u64) -> Self {
+    pub(crate) fn new(measure_from_ns: u64, end_ns: u64) -> Self {
         Self {
             measure_from_ns,
             end_ns,
@@ -216,7 +216,7 @@ impl Meter {
     }
 
     /// Records the acknowledgement of a batch that was due at `due_ns`.
-    pub fn on_acked(&mut self, now_ns: u64, due_ns: u64, records: u64, bytes: u64) {
+    pub(crate) fn on_acked(&mut self, now_ns: u64, due_ns: u64, records: u64, bytes: u64) {
         let latency_ns = now_ns.saturating_sub(due_ns);
         if due_ns >= self.measure_from_ns && due_ns < self.end_ns {
             self.latency.record(latency_ns);
@@ -312,7 +312,7 @@ impl Meter {
 
     /// Latencies of the batches due in the measured time. If an overloaded run got to none of them, those of the
     /// batches that it answered instead, which were due in the warm-up.
-    pub fn latency(&self) -> &Latency {
+    pub(crate) fn latency(&self) -> &Latency {
         if self.latency.count() == 0 {
             &self.backlog_latency
         } else {
@@ -321,22 +321,22 @@ impl Meter {
     }
 
     /// Records acknowledged in the measured time.
-    pub fn records(&self) -> u64 {
+    pub(crate) fn records(&self) -> u64 {
         self.records
     }
 
     /// Payload bytes acknowledged in the measured time.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Length of the measured time.
-    pub fn seconds(&self) -> f64 {
+    pub(crate) fn seconds(&self) -> f64 {
         (self.end_ns - self.measure_from_ns) as f64 / 1e9
     }
 
     /// The time series. An interval without answers has no point.
-    pub fn series(&self) -> Vec<SeriesPoint> {
+    pub(crate) fn series(&self) -> Vec<SeriesPoint> {
         let mut series = self.series.clone();
         if self.point.count() > 0 {
             series.push(self.open_point());
@@ -348,7 +348,7 @@ impl Meter {
 
 /// The median, minimum and maximum of some numbers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Spread {
+pub(crate) struct Spread {
     /// The median; for an even count, the mean of the middle two.
     pub median: f64,
     /// The smallest.
@@ -359,7 +359,7 @@ pub struct Spread {
 
 impl Spread {
     /// The spread of `numbers`; all zero if there are none.
-    pub fn of(numbers: impl IntoIterator<Item = f64>) -> Self {
+    pub(crate) fn of(numbers: impl IntoIterator<Item = f64>) -> Self {
         let mut sorted: Vec<f64> = numbers.into_iter().collect();
         sorted.sort_by(f64::total_cmp);
         let Some((&min, &max)) = sorted.first().zip(sorted.last()) else {

@@ -20,7 +20,7 @@ const SPACE_REMEDY: &str = "name another --data-dir, or lower --duration, --roun
 
 /// A directory of this run; removed when dropped, unless kept.
 #[derive(Debug)]
-pub struct WorkDir {
+pub(crate) struct WorkDir {
     path: PathBuf,
     keep: bool,
 }
@@ -28,7 +28,7 @@ pub struct WorkDir {
 impl WorkDir {
     /// Creates the directory under `chosen`, or else in the first default location that supports direct I/O. If the
     /// host cannot run brokers, the error says what is missing and how to fix it.
-    pub fn for_logs(
+    pub(crate) fn for_logs(
         chosen: Option<&Path>,
         cores: usize,
         queue_depth: usize,
@@ -69,7 +69,7 @@ impl WorkDir {
     }
 
     /// Creates a directory that needs no direct I/O, for small files such as child processes' certificates and output.
-    pub fn anywhere() -> Result<Self> {
+    pub(crate) fn anywhere() -> Result<Self> {
         let base = std::env::temp_dir();
         Self::make(&base).map_err(|error| anyhow::anyhow!(error))
     }
@@ -91,12 +91,12 @@ impl WorkDir {
     }
 
     /// The directory.
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Keeps the directory after the run.
-    pub fn keep(&mut self) {
+    pub(crate) fn keep(&mut self) {
         self.keep = true;
     }
 
@@ -139,7 +139,7 @@ impl WorkDir {
     }
 
     /// Free bytes of the directory's file system.
-    pub fn free_bytes(&self) -> Result<u64> {
+    pub(crate) fn free_bytes(&self) -> Result<u64> {
         storage_uring::segment_pool::free_bytes(&self.path)
             .context("the file system does not report its free space")
     }
@@ -190,7 +190,7 @@ fn remove_leftovers(base: &Path) {
 }
 
 /// A random number, for run ids and directory names.
-pub fn random_u64() -> u64 {
+pub(crate) fn random_u64() -> u64 {
     rand::random()
 }
 

@@ -22,7 +22,7 @@ use crate::{peers, sweep};
     felix-bench plot run.json\n\n  \
     # Two runs over each other\n  \
     felix-bench plot before.json after.json --out change.svg")]
-pub struct PlotArgs {
+pub(crate) struct PlotArgs {
     /// The report of `forward`, `peers` or `sweep`
     pub run: PathBuf,
     /// The output file [default: the report's name with .svg]
@@ -30,12 +30,7 @@ pub struct PlotArgs {
     pub out: Option<PathBuf>,
 }
 
-#[deprecated(since = "0.2.0", note = "use `cli::run`")]
-pub fn run_plot(args: &PlotArgs, out: &mut dyn Write) -> Result<(), CommandError> {
-    run_overlay(args, &[], out)
-}
-
-pub(crate) fn run_overlay(
+pub(crate) fn run_plot(
     args: &PlotArgs,
     more: &[PathBuf],
     out: &mut dyn Write,
@@ -87,12 +82,6 @@ pub(crate) fn run_overlay(
 
 fn read<T: DeserializeOwned>(path: &Path) -> Result<T, CommandError> {
     read_json(path, "is not a report of forward")
-}
-
-/// Draws a report as SVG.
-pub fn draw(report: &RunReport) -> String {
-    // Drawing into a string does not fail.
-    draw_runs(&[("run".into(), report.clone())]).unwrap_or_default()
 }
 
 fn title(runs: &[(String, RunReport)]) -> String {
@@ -348,7 +337,7 @@ mod tests {
             crate::report::write_json(&path, &run(0.5, &[(0.0, 10), (0.25, 10)])).unwrap();
             path
         });
-        run_overlay(
+        run_plot(
             &PlotArgs {
                 run: before,
                 out: None,
@@ -366,7 +355,7 @@ mod tests {
 
     #[test]
     fn a_run_without_answers_still_draws() {
-        let svg = draw(&RunReport::default());
+        let svg = draw_runs(&[("run".into(), RunReport::default())]).unwrap();
         assert!(svg.starts_with("<svg") && !svg.contains("NaN"));
     }
 }

@@ -6,12 +6,12 @@
 use bytes::{Buf, BufMut, BytesMut};
 
 /// Bytes before the filler: run, writer, shard, sequence, checksum. The smallest payload.
-pub const RECORD_HEADER_BYTES: usize = 28;
+pub(crate) const RECORD_HEADER_BYTES: usize = 28;
 const CRC_AT: usize = 24;
 
 /// The unique identity of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct RecordId {
+pub(crate) struct RecordId {
     /// The random id of the benchmark run that made the record.
     pub run: u64,
     /// Identifies the QUIC stream that published the record; a new connection has new writers.
@@ -24,7 +24,7 @@ pub struct RecordId {
 
 /// Why a payload is not a valid record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum RecordFault {
+pub(crate) enum RecordFault {
     /// Shorter than the smallest record.
     #[error("{0} bytes are too few for a record")]
     TooShort(usize),
@@ -35,7 +35,7 @@ pub enum RecordFault {
 
 /// Writes records of one size.
 #[derive(Debug, Clone)]
-pub struct RecordMaker {
+pub(crate) struct RecordMaker {
     run: u64,
     filler: Vec<u8>,
     /// Lookup tables that turn a header's CRC into the CRC of header plus filler, without reading the filler: one table
@@ -47,7 +47,7 @@ pub struct RecordMaker {
 
 impl RecordMaker {
     /// Records of `payload_bytes`, at least [`RECORD_HEADER_BYTES`].
-    pub fn new(run: u64, payload_bytes: usize) -> Self {
+    pub(crate) fn new(run: u64, payload_bytes: usize) -> Self {
         let filler_bytes = payload_bytes.saturating_sub(RECORD_HEADER_BYTES);
         let mut state = run | 1;
         let filler: Vec<u8> = (0..filler_bytes)
@@ -77,12 +77,12 @@ impl RecordMaker {
     }
 
     /// Length of each record.
-    pub fn payload_bytes(&self) -> usize {
+    pub(crate) fn payload_bytes(&self) -> usize {
         RECORD_HEADER_BYTES + self.filler.len()
     }
 
     /// Appends one record.
-    pub fn put(&self, out: &mut BytesMut, writer: u32, shard: u32, sequence: u64) {
+    pub(crate) fn put(&self, out: &mut BytesMut, writer: u32, shard: u32, sequence: u64) {
         let mut header = [0; RECORD_HEADER_BYTES];
         let mut fields = &mut header[..];
         fields.put_u64(self.run);
@@ -104,7 +104,13 @@ impl RecordMaker {
 
     /// Returns a publish's payload section (`u32 count`, then each record's `u32 length` and bytes) with `count`
     /// consecutive records from `first_sequence` on.
-    pub fn section(&self, writer: u32, shard: u32, first_sequence: u64, count: u32) -> BytesMut {
+    pub(crate) fn section(
+        &self,
+        writer: u32,
+        shard: u32,
+        first_sequence: u64,
+        count: u32,
+    ) -> BytesMut {
         let mut out = BytesMut::with_capacity(self.section_bytes(count));
         self.put_section(&mut out, writer, shard, first_sequence, count);
         out
@@ -131,7 +137,7 @@ impl RecordMaker {
 }
 
 /// Verifies a record's checksum and returns its identity.
-pub fn parse_record(payload: &[u8]) -> Result<RecordId, RecordFault> {
+pub(crate) fn parse_record(payload: &[u8]) -> Result<RecordId, RecordFault> {
     let Some((header, filler)) = payload.split_first_chunk::<RECORD_HEADER_BYTES>() else {
         return Err(RecordFault::TooShort(payload.len()));
     };

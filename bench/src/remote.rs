@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use clap::Args;
@@ -15,10 +14,27 @@ use crate::admin;
 use crate::client::{
     FelixNames, LoadError, ReadPlan, Target, fetch_layout, trust, trust_this_host,
 };
-use crate::report::{BrokerFacts, Described};
+use crate::report::{BrokerFacts, Caveats};
 
-/// The host name from which each address was resolved. The load's public types hold only addresses.
-static HOSTS: Mutex<BTreeMap<SocketAddr, String>> = Mutex::new(BTreeMap::new());
+/// A broker's address, and the host name from which it was resolved.
+#[derive(Debug, Clone)]
+pub(crate) struct HostAddr {
+    pub addr: SocketAddr,
+    /// `None` if the address was written as numbers.
+    host: Option<String>,
+}
+
+impl HostAddr {
+    pub(crate) fn resolve(text: &str) -> Result<Self, String> {
+        let text = text.trim();
+        let is_numeric = text.parse::<SocketAddr>().is_ok();
+        let named = text.rsplit_once(':').filter(|_| !is_numeric);
+        Ok(Self {
+            addr: resolve(text)?,
+            host: named.map(|(host, _)| host.into()),
+        })
+    }
+}
 
 /// Resolves `HOST:PORT`. Prefers an IPv4 address, because brokers listen on IPv4 by default.
 pub(crate) fn resolve(text: &str) -> Result<SocketAddr, String> {
@@ -27,35 +43,55 @@ pub(crate) fn resolve(text: &str) -> Result<SocketAddr, String> {
         .to_socket_addrs()
         .map_err(|error| format!("{error}; write HOST:PORT"))?;
     let addr = found.min_by_key(SocketAddr::is_ipv6);
-    let addr = addr.ok_or("the name has no address")?;
-    let text = text.trim();
-    if let (Err(_), Some((host, _))) = (text.parse::<SocketAddr>(), text.rsplit_once(':')) {
-        let mut hosts = HOSTS.lock().unwrap_or_else(PoisonError::into_inner);
-        hosts.entry(addr).or_insert_with(|| host.into());
-    }
-    Ok(addr)
+    Ok(addr.ok_or("the name has no address")?)
 }
 
-/// The host name that [`resolve`] turned into `addr`.
-pub(crate) fn written_host(addr: SocketAddr) -> Option<String> {
-    let hosts = HOSTS.lock().unwrap_or_else(PoisonError::into_inner);
-    hosts.get(&addr).cloned()
+/// The name that a server's certificate must carry.
+#[derive(Debug, Clone)]
+pub(crate) enum ServerName {
+    /// The same for all servers.
+    Fixed(String),
+    /// The host name from which the server's address was resolved, or else its IP address.
+    Host(BTreeMap<SocketAddr, String>),
 }
 
-/// The name in the certificate at `addr`: `server_name`, or the host if that is empty.
-pub(crate) fn server_name_at(server_name: &str, addr: SocketAddr) -> String {
-    if server_name.is_empty() {
-        written_host(addr).unwrap_or_else(|| addr.ip().to_string())
-    } else {
-        server_name.into()
+/// Reads `--server-name`, which is empty to ask for each server's host.
+impl From<&str> for ServerName {
+    fn from(name: &str) -> Self {
+        match name {
+            "" => Self::Host(BTreeMap::new()),
+            name => Self::Fixed(name.into()),
+        }
     }
 }
 
-#[derive(Debug, Clone, Default, Args)]
+impl ServerName {
+    /// An address with several host names keeps the first, so the user's spelling wins over a broker's.
+    fn add_hosts(&mut self, resolved: &[HostAddr]) {
+        let Self::Host(hosts) = self else { return };
+        for HostAddr { addr, host } in resolved {
+            if let Some(host) = host {
+                hosts.entry(*addr).or_insert_with(|| host.clone());
+            }
+        }
+    }
+
+    pub(crate) fn at(&self, addr: SocketAddr) -> String {
+        match self {
+            Self::Fixed(name) => name.clone(),
+            Self::Host(hosts) => hosts
+                .get(&addr)
+                .cloned()
+                .unwrap_or_else(|| addr.ip().to_string()),
+        }
+    }
+}
+
+#[derive(Debug, Clone, Args)]
 pub(crate) struct RemoteArgs {
     /// Client addresses of a running cluster, separated by commas
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = resolve, requires = "token")]
-    pub addr: Vec<SocketAddr>,
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = HostAddr::resolve, requires = "token")]
+    pub addr: Vec<HostAddr>,
     /// CA file of the running cluster [default: this host's authorities]
     #[arg(long, value_name = "FILE")]
     pub ca: Option<PathBuf>,
@@ -92,6 +128,8 @@ pub(crate) struct Layout {
     pub brokers: BTreeMap<String, Option<SocketAddr>>,
     /// The node id of each shard's owner.
     pub owners: Vec<Option<String>>,
+    /// The addresses of `brokers`, with their host names.
+    pub advertised: Vec<HostAddr>,
 }
 
 impl Layout {
@@ -186,14 +224,14 @@ pub(crate) struct Remote {
 
 impl Remote {
     pub(crate) fn connect(args: &RemoteArgs, kind: OwnedKind) -> Result<Self, LoadError> {
-        let (Some(&addr), Some(token)) = (args.addr.first(), &args.token) else {
+        let (Some(first), Some(token)) = (args.addr.first(), &args.token) else {
             return Err(LoadError::setup("--addr needs --token"));
         };
         felix_uring_server::preflight::raise_soft_limits();
         let setup = |error| LoadError::Setup(format!("{error:#}"));
         let mut plan = ReadPlan {
-            addr,
-            server_name: args.server_name.clone(),
+            addr: first.addr,
+            server_name: args.server_name.as_str().into(),
             tls: args
                 .ca
                 .as_deref()
@@ -206,17 +244,21 @@ impl Remote {
                 token: token.trim().into(),
             },
         };
+        plan.server_name.add_hosts(&args.addr);
+        let last = args.addr.last().map(|it| it.addr);
         let (mut addrs, mut layout) = (Vec::new(), None);
-        for &addr in &args.addr {
+        for &HostAddr { addr, .. } in &args.addr {
             plan.addr = addr;
             match fetch_layout(&plan, kind) {
                 Err(error @ LoadError::Unreachable { .. })
-                    if layout.is_some() || args.addr.last() != Some(&addr) =>
+                    if layout.is_some() || last != Some(addr) =>
                 {
                     eprintln!("felix-bench: warning: {error}; going on without it");
                 }
                 answer => {
-                    layout = Some(answer?);
+                    let found = answer?;
+                    plan.server_name.add_hosts(&found.advertised);
+                    layout = Some(found);
                     addrs.push(addr);
                 }
             }
@@ -300,18 +342,21 @@ impl Remote {
         })
     }
 
-    pub(crate) fn describe<R>(&self, report: R, unknown: &[&str]) -> Described<R> {
-        let mut described = Described::new(
-            report,
-            self.admins.iter().map(|(facts, _)| facts.clone()).collect(),
-        );
-        described
-            .unknown
-            .extend(unknown.iter().map(ToString::to_string));
+    pub(crate) fn facts(&self) -> Vec<BrokerFacts> {
+        self.admins.iter().map(|(facts, _)| facts.clone()).collect()
+    }
+
+    /// Caveats that name the `unknown` fields of a report, and its core count if the brokers did not tell one.
+    pub(crate) fn caveats(&self, unknown: &[&str], warnings: Vec<String>) -> Caveats {
+        let mut unknown = Vec::from_iter(unknown.iter().map(ToString::to_string));
         if self.cores_per_broker() == 0 {
-            described.unknown.push("workload.cores_per_broker".into());
+            unknown.push("workload.cores_per_broker".into());
         }
-        described
+        Caveats {
+            unknown,
+            unverified: None,
+            warnings,
+        }
     }
 }
 
@@ -370,11 +415,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn without_a_server_name_a_certificate_must_carry_the_host_as_it_was_written() {
+        let written = ["localhost:1", "127.0.0.1:2"].map(|text| HostAddr::resolve(text).unwrap());
+        for (flag, names) in [("", ["localhost", "127.0.0.1"]), ("fixed", ["fixed"; 2])] {
+            let mut name = ServerName::from(flag);
+            name.add_hosts(&written);
+            assert_eq!(written.each_ref().map(|it| name.at(it.addr)), names);
+        }
+    }
+
+    #[test]
     fn an_address_that_no_broker_advertises_is_not_guessed_at() {
         let addr = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let layout = Layout {
             brokers: [("a".into(), Some(addr(1))), ("b".into(), Some(addr(2)))].into(),
             owners: vec![Some("a".into())],
+            advertised: Vec::new(),
         };
         for (port, mode, role) in [
             (1, "direct", "idle"),
@@ -400,6 +456,7 @@ mod tests {
                 .map(|(name, addr)| (name.into(), Some(addr)))
                 .into(),
             owners: ["a", "b", "c", "a"].map(|it| Some(it.into())).into(),
+            advertised: Vec::new(),
         };
         for (addrs, most, shards, share) in [
             (&[a, b, c][..], 9, "[[1, 2], [0, 2, 3], [0, 1, 3]]", 1.0),

@@ -40,7 +40,7 @@ const PROBE: Duration = Duration::from_secs(1);
     felix-bench replicate\n\n  \
     # 1 GiB behind, 20,000 records a second go on\n  \
     felix-bench replicate --behind 1GiB --rate 20k")]
-pub struct ReplicateArgs {
+pub(crate) struct ReplicateArgs {
     /// Payload bytes by which the follower lags when it restarts
     #[arg(long, default_value = "256MiB", value_name = "BYTES", value_parser = parse_bytes)]
     pub behind: u64,
@@ -66,7 +66,7 @@ pub struct ReplicateArgs {
 
 /// The results of a run.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct ReplicateReport {
+pub(crate) struct ReplicateReport {
     /// The name and version of the report's format.
     pub schema: String,
     /// Payload bytes by which the follower lagged when it restarted.
@@ -100,7 +100,10 @@ impl ReplicateReport {
     }
 }
 
-pub fn run_replicate(args: &ReplicateArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+pub(crate) fn run_replicate(
+    args: &ReplicateArgs,
+    out: &mut dyn Write,
+) -> Result<Exit, CommandError> {
     let plan = plan_cpus(&usable_cpus(), 3, 1);
     let mut rounds = Vec::new();
     for _ in 0..args.rounds {

@@ -15,7 +15,7 @@ pub(crate) const SEGMENT_BYTES: u64 = 64 << 20;
 
 /// The flags for the brokers' data directory and the report file.
 #[derive(Debug, Clone, Default, Args)]
-pub struct OutputArgs {
+pub(crate) struct OutputArgs {
     /// Directory for the brokers' data, on a file system with direct I/O
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
@@ -27,7 +27,7 @@ pub struct OutputArgs {
 impl OutputArgs {
     /// Creates the directory for the brokers' data, and checks that it has room for one segment for each of `cores`
     /// cores.
-    pub fn work_dir(&self, cores: usize) -> Result<WorkDir, CommandError> {
+    pub(crate) fn work_dir(&self, cores: usize) -> Result<WorkDir, CommandError> {
         let dir = WorkDir::for_logs(self.data_dir.as_deref(), cores, 128)?;
         dir.require_space(cores as u64 * SEGMENT_BYTES)?;
         Ok(dir)
@@ -49,7 +49,7 @@ impl OutputArgs {
     }
 
     /// Writes the report if a file was named for it.
-    pub fn save(&self, report: &impl Serialize) -> anyhow::Result<()> {
+    pub(crate) fn save(&self, report: &impl Serialize) -> anyhow::Result<()> {
         match &self.json {
             Some(path) => write_json(path, report),
             None => Ok(()),
@@ -59,7 +59,7 @@ impl OutputArgs {
 
 /// Extra flags for the brokers.
 #[derive(Debug, Clone, Default, Args)]
-pub struct ServeArgs {
+pub(crate) struct ServeArgs {
     /// More flags for every broker started, after "--"
     #[arg(last = true, value_name = "SERVE FLAGS")]
     pub serve_flags: Vec<String>,

@@ -9,7 +9,7 @@
 
 /// How a run is paced.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Pace {
+pub(crate) enum Pace {
     /// The next batch goes out when an answer came in.
     Closed,
     /// Batches are due at a fixed rate, regardless of answers.
@@ -28,7 +28,7 @@ impl Pace {
 
 /// How well an open loop kept its schedule.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct ScheduleReport {
+pub(crate) struct ScheduleReport {
     /// Batches that fell due in the measured time.
     pub offered: u64,
     /// Batches that fell due but were still held back by the in-flight limit when the run ended.
@@ -44,7 +44,7 @@ const SELF_LATE_FROM_NS: u64 = 1_000_000;
 
 /// The schedule of one run.
 #[derive(Debug, Clone)]
-pub struct Schedule {
+pub(crate) struct Schedule {
     pace: Pace,
     measure_from_ns: u64,
     end_ns: u64,
@@ -56,12 +56,12 @@ pub struct Schedule {
 
 impl Schedule {
     /// Ends the run early, at `end_ns`.
-    pub fn end_at(&mut self, end_ns: u64) {
+    pub(crate) fn end_at(&mut self, end_ns: u64) {
         self.end_ns = self.end_ns.min(end_ns);
     }
 
     /// A run that starts at 0, is measured from `measure_from_ns` and ends at `end_ns`.
-    pub fn new(pace: Pace, measure_from_ns: u64, end_ns: u64) -> Self {
+    pub(crate) fn new(pace: Pace, measure_from_ns: u64, end_ns: u64) -> Self {
         Self {
             pace,
             measure_from_ns,
@@ -83,7 +83,7 @@ impl Schedule {
 
     /// Takes the next batch if it is due, and returns the time from which its latency counts. Call it only while below
     /// the limit of batches in flight.
-    pub fn take(&mut self, now_ns: u64) -> Option<u64> {
+    pub(crate) fn take(&mut self, now_ns: u64) -> Option<u64> {
         if now_ns >= self.end_ns {
             return None;
         }
@@ -106,29 +106,30 @@ impl Schedule {
     }
 
     /// Notes that the limit of batches in flight is reached, so that the wait is not counted in `self_late`.
-    pub fn on_full(&mut self) {
+    pub(crate) fn on_full(&mut self) {
         self.free_since_ns = None;
     }
 
     /// When to call [`take`](Self::take) again if nothing else happens; `None` for a closed loop and
     /// after the end.
-    pub fn next_due_ns(&self) -> Option<u64> {
+    pub(crate) fn next_due_ns(&self) -> Option<u64> {
         self.due_at_ns(self.taken).filter(|due| *due < self.end_ns)
     }
 
     /// Batches due so far and not taken.
-    pub fn backlog(&self, now_ns: u64) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn backlog(&self, now_ns: u64) -> u64 {
         self.due_before(now_ns.min(self.end_ns))
             .saturating_sub(self.taken)
     }
 
     /// Whether no batch will be taken any more.
-    pub fn is_over(&self, now_ns: u64) -> bool {
+    pub(crate) fn is_over(&self, now_ns: u64) -> bool {
         now_ns >= self.end_ns
     }
 
     /// How well an open loop kept its schedule.
-    pub fn report(&self) -> ScheduleReport {
+    pub(crate) fn report(&self) -> ScheduleReport {
         let due = self.due_before(self.end_ns);
         ScheduleReport {
             offered: due - self.due_before(self.measure_from_ns).min(due),

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 /// Parses a duration such as `10s`, `500ms`, `250us` or `2m`. A plain number is seconds.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     felix_uring_protocol::units::parse_duration(text).map_err(|error| error.to_string())
 }
 
 /// `1024`, `64K`, `1M`, `1GiB`: bytes, with binary multiples.
-pub fn parse_bytes(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
     felix_uring_protocol::units::parse_size(text).map_err(|error| error.to_string())
 }
 
 /// `1000`, `50k`, `1.5M`, with an optional `/s`: a rate, with decimal multiples.
-pub fn parse_rate(text: &str) -> Result<f64, String> {
+pub(crate) fn parse_rate(text: &str) -> Result<f64, String> {
     let text = text.trim().trim_end_matches("/s");
     let (number, factor) = match text.chars().last() {
         Some('k' | 'K') => (&text[..text.len() - 1], 1e3),

@@ -8,6 +8,7 @@ use std::ops::Range;
 pub struct Offsets(BTreeMap<u64, u64>);
 
 impl Offsets {
+    /// Adds a range, and joins it with those that it touches.
     pub fn insert(&mut self, Range { mut start, mut end }: Range<u64>) {
         if start >= end {
             return;
@@ -54,10 +55,12 @@ impl Offsets {
         (offset < end).then_some(end)
     }
 
+    /// Whether a range holds the offset.
     pub fn contains(&self, offset: u64) -> bool {
         self.end_of(offset).is_some()
     }
 
+    /// Whether there is no offset.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -90,6 +93,7 @@ impl Offsets {
         self.count_within(0..u64::MAX)
     }
 
+    /// The offsets that are in both sets.
     pub fn intersection(&self, other: &Self) -> Self {
         self.iter().flat_map(|range| other.within(range)).collect()
     }

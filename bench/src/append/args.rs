@@ -31,7 +31,7 @@ const COLD_BYTES: u64 = 512 << 20;
     Each cell is set against raw O_DIRECT, O_DSYNC writes, as many at once as the storage has commits in\n\
     flight, of the very sizes its commits had, in turns. The files of both were zeroed and synced before.\n\
     `zeroing` says that segments were zeroed while they were needed, as in a log that grows forever.")]
-pub struct AppendArgs {
+pub(crate) struct AppendArgs {
     /// Numbers of shards that are written to
     #[arg(
         long,

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// When the segment files that a workload writes to are filled with zeros in preparation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum FileState {
+pub(crate) enum FileState {
     /// Before the load starts, like the files of the raw writes.
     Ready,
     /// During the load, so the disk writes each byte twice.
@@ -22,7 +22,7 @@ pub enum FileState {
 
 /// The parameters and results of one workload: one row of the benchmark's output.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct AppendCell {
+pub(crate) struct AppendCell {
     /// Number of shards, which are appended to round robin.
     pub shards: u32,
     /// Bytes of a record.

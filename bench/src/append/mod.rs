@@ -14,10 +14,10 @@ use crate::storage::{AppendBench, RawFiles};
 use felix_uring_cli::CommandError;
 use serde::{Deserialize, Serialize};
 
-pub use args::AppendArgs;
-pub use cell::AppendCell;
-pub use reads::{ReadCell, TailCell};
-pub use starts::StartCell;
+pub(crate) use args::AppendArgs;
+pub(crate) use cell::AppendCell;
+pub(crate) use reads::{ReadCell, TailCell};
+pub(crate) use starts::StartCell;
 
 use crate::cpu::usable_cpus;
 use crate::place::WorkDir;
@@ -34,7 +34,7 @@ const FILES_MAX: usize = 64;
 
 /// The report of `append`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct AppendReport {
+pub(crate) struct AppendReport {
     /// The name and version of the report's format.
     pub schema: String,
     /// Append rates by shard count and record size.
@@ -49,7 +49,7 @@ pub struct AppendReport {
     pub reads: Vec<ReadCell>,
 }
 
-pub fn run_append(args: &AppendArgs, out: &mut dyn Write) -> Result<(), CommandError> {
+pub(crate) fn run_append(args: &AppendArgs, out: &mut dyn Write) -> Result<(), CommandError> {
     args.check()?;
     let dir = WorkDir::for_logs(args.data_dir.as_deref(), 1, 128)?;
     let report = measure(args, &dir, out).map_err(failed)?;

@@ -12,7 +12,7 @@ use crate::meter::Spread;
 
 /// The measured append rates of one workload, with and without readers at the tail.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct TailCell {
+pub(crate) struct TailCell {
     /// The number of shards. They are written round-robin, and read at the tail.
     pub shards: u32,
     /// Bytes of a record.
@@ -31,7 +31,7 @@ pub struct TailCell {
 
 /// The measured results of one workload that reads records which are no longer in memory.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct ReadCell {
+pub(crate) struct ReadCell {
     /// The number of logs. They are written round-robin and then read one after the other.
     pub shards: u32,
     /// Records of one append.

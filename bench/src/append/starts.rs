@@ -9,7 +9,7 @@ use crate::meter::Spread;
 
 /// The result of one recovery workload.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct StartCell {
+pub(crate) struct StartCell {
     /// The number of logs.
     pub shards: u32,
     /// Records in all logs.

@@ -32,7 +32,7 @@ use crate::units::{parse_bytes, parse_duration};
     --in-flight 512 --connections 8 --duration 1s --no-probe --read-back 100000 --reopen\n\n\
     Each worker has one request in flight. A key is written by one worker, so what a read may see\n\
     is known. The ratio compares a single get with QUIC echoes over the same hops in the same run.")]
-pub struct CacheArgs {
+pub(crate) struct CacheArgs {
     /// Brokers; the keys live on all but the first
     #[arg(long, default_value_t = 2, value_name = "N")]
     pub brokers: u16,
@@ -109,7 +109,7 @@ pub struct CacheArgs {
 
 /// Relative weights of the operations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mix {
+pub(crate) struct Mix {
     pub get: u32,
     pub put: u32,
     pub delete: u32,
@@ -139,7 +139,7 @@ impl Mix {
     }
 
     /// The sum of the weights.
-    pub fn total(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         [self.get, self.put, self.delete, self.add]
             .into_iter()
             .map(u64::from)
@@ -149,7 +149,7 @@ impl Mix {
 
 impl CacheArgs {
     /// Rejects flags that contradict each other.
-    pub fn check(&self) -> Result<(), CommandError> {
+    pub(crate) fn check(&self) -> Result<(), CommandError> {
         let fail = |why: String| Err(CommandError::usage(why));
         if self.brokers == 0 || self.brokers == 1 && !self.direct {
             return fail("one broker owns every key; add --direct or more --brokers".into());

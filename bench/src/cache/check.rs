@@ -15,7 +15,7 @@ const REMEMBERED: u64 = 64;
 
 /// The counts of checked and of wrong answers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CacheVerify {
+pub(crate) struct CacheVerify {
     /// Answers checked.
     pub checked: u64,
     /// Answers that cannot be true: an old value, one that was never written, a wrong sum.
@@ -30,7 +30,7 @@ pub struct CacheVerify {
 
 impl CacheVerify {
     /// Whether no checked answer was wrong, missing or corrupt.
-    pub fn is_clean(&self) -> bool {
+    pub(crate) fn is_clean(&self) -> bool {
         self.wrong + self.missing + self.corrupt == 0
     }
 }

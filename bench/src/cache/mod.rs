@@ -10,11 +10,10 @@ mod report;
 pub(crate) mod session;
 mod watchers;
 
-pub use args::{CacheArgs, Mix};
-pub use check::CacheVerify;
-pub use puts::PutsReport;
+pub(crate) use args::CacheArgs;
+pub(crate) use check::CacheVerify;
 pub(crate) use puts::read_back as read_back_puts;
-pub use report::CacheReport;
+pub(crate) use report::CacheReport;
 
 use std::cell::RefCell;
 use std::io::Write;
@@ -33,10 +32,10 @@ use crate::forward::{OWN_STREAM, load_failed, metric, spec_of_own, stop_cleanly}
 use crate::interrupt;
 use crate::meter::Latency;
 use crate::place::random_u64;
-use crate::quic::tokio_side::{block_on, block_on_cpu};
 use crate::remote::{Remote, RemoteArgs, connected};
-use crate::report::{BrokerFacts, Described, describe_host, ended_early};
+use crate::report::{BrokerFacts, WithCluster, describe_host, ended_early};
 use crate::run_args::failed;
+use crate::transport::tokio_side::{block_on, block_on_cpu};
 use crate::transport::{ServerProcess, Shape, Side, measure};
 use load::{EarlyEnd, Measured};
 use passes::{CompactionEffect, effect_of};
@@ -48,7 +47,7 @@ const PROBE_ROUNDS: usize = 3;
 /// The approximate size of a request or an answer without its value.
 const MESSAGE_BYTES: usize = 200;
 
-pub fn run_cache(args: &CacheArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+pub(crate) fn run_cache(args: &CacheArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     args.check()?;
     let plan = plan_cpus(
         &usable_cpus(),
@@ -115,31 +114,36 @@ pub(crate) fn run_cache_on(
     workload.cores_per_broker = remote.cores_per_broker();
     workload.shards = shards.into();
     workload.broker_flags.clear();
-    let described = Described {
-        warnings,
-        ..remote.describe(report, &["memory"])
+    let run = WithCluster {
+        report,
+        cluster: remote.facts(),
+        caveats: remote.caveats(&["memory"], warnings),
     };
-    finish(&args, &described, out)
+    finish(&args, &run, out)
 }
 
 fn finish(
     args: &CacheArgs,
-    described: &Described<CacheReport>,
+    run: &WithCluster<CacheReport>,
     out: &mut dyn Write,
 ) -> Result<Exit, CommandError> {
-    let report = &described.report;
-    let text = described.render(CacheReport::render);
-    let is_whole = report.result.operations > 0 && described.warnings.is_empty();
+    let report = &run.report;
+    let text = run.render(CacheReport::render);
+    let is_whole = report.result.operations > 0 && run.caveats.warnings.is_empty();
     match args
         .output
-        .finish(out, &text, described, report.verify.is_clean())?
+        .finish(out, &text, run, report.verify.is_clean())?
     {
         Exit::Done if !is_whole => Ok(Exit::Failed),
         exit => Ok(exit),
     }
 }
 
-fn on_own_cluster(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<Described<CacheReport>> {
+fn on_own_cluster(
+    args: &CacheArgs,
+    plan: &CpuPlan,
+    dir: &Path,
+) -> Result<WithCluster<CacheReport>> {
     let mut cluster = start(args, plan, dir)?;
     // Broker 1 leads shard 0, or broker 0 if it is the only broker.
     let owner = usize::from(cluster.nodes().len() > 1);
@@ -169,7 +173,7 @@ fn on_own_cluster(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<Descri
         outcome.recovery = Some(reopen(&mut cluster, owner, other, args.shards)?);
     }
     stop_cleanly(&mut cluster)?;
-    Ok(Described::new(
+    Ok(WithCluster::new(
         report::make(args, outcome, describe_host(dir, plan)),
         facts,
     ))

@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Latency during compaction and outside it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct CompactionEffect {
+pub(crate) struct CompactionEffect {
     pub during_us: LatencySummary,
     pub otherwise_us: LatencySummary,
     /// The p99 during compaction divided by the p99 outside it; 0 if either is missing.

@@ -19,15 +19,15 @@ use crate::cpu::{CpuPlan, cpu_seconds};
 use crate::forward::{Destination, Edge, drive};
 use crate::meter::{Latency, LatencySummary, Spread};
 use crate::place::random_u64;
-use crate::quic::tokio_side::block_on;
 use crate::record::parse_record;
 use crate::report::{Host, count, describe_host, micros};
+use crate::transport::tokio_side::block_on;
 
 const SCHEMA: &str = "felix-bench-cache-puts/1";
 
 /// The results of one request type (publish, put or conditional put) over all rounds.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct OneKind {
+pub(crate) struct OneKind {
     /// Requests acknowledged a second, over the rounds.
     pub per_s: Spread,
     pub latency_us: LatencySummary,
@@ -41,7 +41,7 @@ pub struct OneKind {
 
 /// The report of `cache --beside-publishes`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct PutsReport {
+pub(crate) struct PutsReport {
     pub schema: String,
     pub value_bytes: u64,
     pub connections: u64,
@@ -211,7 +211,7 @@ pub(crate) async fn read_back(plan: CachePlan, run: u64, writers: u32, puts: u64
 
 impl PutsReport {
     /// Formats the report as text.
-    pub fn render(&self) -> String {
+    pub(crate) fn render(&self) -> String {
         let mut out = format!(
             "puts beside publishes, forwarded: {} bytes, {} connections, {} in flight, {} rounds of {} s\n",
             self.value_bytes, self.connections, self.in_flight, self.rounds, self.duration_s

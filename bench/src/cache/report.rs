@@ -14,7 +14,7 @@ const SCHEMA: &str = "felix-bench-cache/1";
 
 /// The parameters and results of one run of `felix-bench cache`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct CacheReport {
+pub(crate) struct CacheReport {
     pub schema: String,
     pub workload: CacheWorkload,
     pub result: CacheResult,
@@ -29,7 +29,7 @@ pub struct CacheReport {
 
 /// The parameters of the run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct CacheWorkload {
+pub(crate) struct CacheWorkload {
     /// How requests reach the leader: through another broker (`forward`) or `direct`. For an existing cluster
     /// (`--addr`) it can also be `mixed` (some of each) or `unknown`.
     pub mode: String,
@@ -49,7 +49,7 @@ pub struct CacheWorkload {
 
 /// The results of a run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct CacheResult {
+pub(crate) struct CacheResult {
     pub operations: u64,
     pub operations_per_s: f64,
     pub refused: u64,
@@ -64,7 +64,7 @@ pub struct CacheResult {
 
 /// The latency of a get without other load, and of bare QUIC round trips (echoes) over the same hops.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct CacheProbe {
+pub(crate) struct CacheProbe {
     pub lone_get_us: LatencySummary,
     /// Echo latency between client and broker: the median of the rounds' medians.
     pub echo_client_us: f64,
@@ -76,7 +76,7 @@ pub struct CacheProbe {
 
 /// The memory that the keys take in the broker that leads shard 0.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct CacheMemory {
+pub(crate) struct CacheMemory {
     /// Resident bytes before the first key.
     pub rss_before_bytes: u64,
     /// Resident bytes after the run.
@@ -92,7 +92,7 @@ pub struct CacheMemory {
 
 /// Measurements of a cache leader's restart after it was killed.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct CacheRecovery {
+pub(crate) struct CacheRecovery {
     /// Seconds from the broker's restart until it was ready.
     pub ready_s: f64,
     /// Seconds from readiness until every shard has loaded its key index and answered a get.
@@ -153,7 +153,7 @@ pub(super) fn make(args: &CacheArgs, outcome: RunOutcome, host: Host) -> CacheRe
 
 impl CacheReport {
     /// Formats the report as text.
-    pub fn render(&self) -> String {
+    pub(crate) fn render(&self) -> String {
         let (w, r, v) = (&self.workload, &self.result, &self.verify);
         let mut out = format!(
             "cache    {} of {} keys of {} bytes, theta {}, {} in flight: {} operations/s\n",

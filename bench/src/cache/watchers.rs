@@ -16,8 +16,8 @@ use super::session::{CachePlan, Reply, Session, WATCHES_OF_A_CONNECTION, connect
 use super::start;
 use crate::cpu::{CpuPlan, cpu_seconds, resident_bytes};
 use crate::meter::{Latency, LatencySummary};
-use crate::quic::tokio_side::block_on_cpu;
 use crate::report::{Host, describe_host, micros};
+use crate::transport::tokio_side::block_on_cpu;
 
 const WRITERS: u64 = 16;
 /// The pause between setting up the watches and the first put.

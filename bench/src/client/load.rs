@@ -28,7 +28,6 @@ use super::spec::{LoadError, LoadReport, LoadSpec, Progress, Tally};
 use crate::cpu::{on_executor, thread_cpu_seconds};
 use crate::meter::Meter;
 use crate::relay::net;
-use crate::remote::server_name_at;
 use crate::schedule::Schedule;
 use crate::sys;
 use crate::verify::Ledger;
@@ -47,7 +46,7 @@ const CONTINUE_TIMEOUT: Duration = Duration::from_secs(2);
 const CHECKPOINT_PERIOD: Duration = Duration::from_secs(60);
 
 /// Runs the load that `spec` describes on a new thread, and blocks until the load has ended.
-pub fn run_load(
+pub(crate) fn run_load(
     spec: LoadSpec,
     progress: Arc<Progress>,
     stop: Arc<AtomicBool>,
@@ -441,7 +440,7 @@ impl Load {
                 .connect(
                     conn.endpoint,
                     addr,
-                    &server_name_at(&self.spec.server_name, addr),
+                    &self.spec.server_name.at(addr),
                     self.dial.clone(),
                     now,
                 )
@@ -516,7 +515,7 @@ impl Load {
 }
 
 /// The QUIC settings of a broker's client port, with the Felix client library's idle timeout and keep-alive.
-pub fn transport_settings() -> TransportSettings {
+pub(crate) fn transport_settings() -> TransportSettings {
     TransportSettings {
         idle_timeout: Duration::from_secs(6),
         keep_alive: Some(Duration::from_secs(2)),
@@ -525,7 +524,7 @@ pub fn transport_settings() -> TransportSettings {
 }
 
 /// Creates a QUIC driver, its client configuration, and a socket for each entry of `is_v4`: IPv4 if true, else IPv6.
-pub fn load_pump(
+pub(crate) fn load_pump(
     tls: &Arc<rustls::ClientConfig>,
     is_v4: impl Iterator<Item = bool>,
 ) -> Result<(Pump, quinn_proto::ClientConfig, Vec<EndpointId>), LoadError> {
@@ -547,6 +546,6 @@ fn add_socket(pump: &mut Pump, is_v4: bool) -> Result<(EndpointId, libc::pollfd)
 }
 
 /// Waits for network input, or until `until`.
-pub async fn wait(pump: &mut Pump, alarm: &mut rt::Alarm, until: Instant) {
+pub(crate) async fn wait(pump: &mut Pump, alarm: &mut rt::Alarm, until: Instant) {
     net::wait(pump, alarm, until, |_| Poll::Pending).await;
 }

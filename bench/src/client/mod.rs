@@ -5,6 +5,8 @@ mod connection;
 mod connection_tokens;
 mod consumer;
 mod cores;
+#[cfg(test)]
+mod dial_tests;
 mod encode;
 mod gaps;
 mod keys;
@@ -18,27 +20,21 @@ mod tap;
 mod token_file;
 mod trust;
 
-#[allow(deprecated)]
-pub use {
-    protocol::{Heard, Speaker},
-    reader::{ask_owners, ask_width},
-};
-
 pub(crate) use alternation::Seat;
 pub(crate) use connection_tokens::ConnectionTokens;
 pub(crate) use consumer::{Consumer, ShardRead, Source, Subscription};
 pub(crate) use cores::run_load_on;
 pub(crate) use gaps::Gaps;
 pub(crate) use keys::{KeyArgs, ShardDraw};
-pub use load::{load_pump, run_load, transport_settings, wait};
-pub use protocol::{
+pub(crate) use load::{load_pump, run_load, wait};
+pub(crate) use protocol::{
     FelixNames, KEYS_OF_A_WRITER, Protocol, Response, ResponseDecoder, auth_message, key_of_put,
 };
 pub(crate) use protocol::{next_frame, refusal_text};
-pub use reader::{ReadPlan, StreamWidth, fetch_owners, fetch_width, read_shard};
+pub(crate) use reader::{ReadPlan, StreamWidth, fetch_owners, fetch_width, read_shard};
 pub(crate) use reader::{fetch_layout, follow_shard, replay_shards};
-pub use spec::{LoadError, LoadReport, LoadSpec, Progress, Tally, Target};
+pub(crate) use spec::{LoadError, LoadReport, LoadSpec, Progress, Tally, Target};
 pub(crate) use tap::{Interval, StreamShard, Tap};
 pub(crate) use token_file::TokenFile;
-pub use trust::trust;
+pub(crate) use trust::trust;
 pub(crate) use trust::trust_this_host;

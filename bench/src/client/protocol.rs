@@ -17,7 +17,7 @@ use crate::relay::frames::{self, ACK_BYTES};
 
 /// The kind of server and request that the load uses.
 #[derive(Debug, Clone)]
-pub enum Protocol {
+pub(crate) enum Protocol {
     /// Plain publishes to brokers.
     Felix(FelixNames),
     /// One cache put per record, sent to brokers. [`FelixNames::stream`] names the cache, and a batch is one record.
@@ -32,7 +32,7 @@ pub enum Protocol {
 
 /// The stream to publish to, and the credentials.
 #[derive(Debug, Clone)]
-pub struct FelixNames {
+pub(crate) struct FelixNames {
     /// Tenant of the token.
     pub tenant: String,
     /// Namespace of the stream.
@@ -59,7 +59,7 @@ impl FelixNames {
 
 /// A decoded answer.
 #[derive(Debug)]
-pub enum Response {
+pub(crate) enum Response {
     /// The QUIC stream is ready for requests.
     Ready,
     /// A batch was acknowledged.
@@ -81,7 +81,7 @@ pub enum Response {
 }
 
 /// Decodes the answers that arrive on one QUIC stream.
-pub enum ResponseDecoder {
+pub(crate) enum ResponseDecoder {
     /// For a broker's answers.
     Felix {
         /// Splits the received bytes into frames.
@@ -98,7 +98,7 @@ pub enum ResponseDecoder {
 
 impl Protocol {
     /// Returns the decoder for a new QUIC stream, and the first message to send on it, if any.
-    pub fn open(&self) -> Result<(ResponseDecoder, Option<Bytes>), String> {
+    pub(crate) fn open(&self) -> Result<(ResponseDecoder, Option<Bytes>), String> {
         match self {
             Self::Felix(names)
             | Self::Puts(names)
@@ -123,7 +123,7 @@ impl Protocol {
 
     /// Encodes a publish or put as two chunks, to be sent in order. `section` is its payload section: a record count,
     /// then length-prefixed records.
-    pub fn publish(
+    pub(crate) fn publish(
         &self,
         request_id: u64,
         key: Option<Bytes>,
@@ -192,17 +192,17 @@ pub(super) fn put_if(
 }
 
 /// The number of cache keys that each writer (a QUIC stream that sends requests) cycles through.
-pub const KEYS_OF_A_WRITER: u64 = 256;
+pub(crate) const KEYS_OF_A_WRITER: u64 = 256;
 /// The count and the length that precede the first record of a payload section.
 const SECTION_HEAD_BYTES: usize = 8;
 
 /// The key under which a writer puts a record.
-pub fn key_of_put(writer: u32, sequence: u64) -> String {
+pub(crate) fn key_of_put(writer: u32, sequence: u64) -> String {
     format!("w{writer}-{}", sequence % KEYS_OF_A_WRITER)
 }
 
 /// The `auth` message that a QUIC stream begins with.
-pub fn auth_message(names: &FelixNames, features: Features) -> Auth {
+pub(crate) fn auth_message(names: &FelixNames, features: Features) -> Auth {
     // Offer the same protocol options as the Felix client library, except ACK_OWNER. That option makes acks name the
     // shard's leader so that a client can switch to it, which this tool never does.
     let flags = 0x1FFF & !Flags::ACK_OWNER.bits();
@@ -217,7 +217,7 @@ pub fn auth_message(names: &FelixNames, features: Features) -> Auth {
 
 impl ResponseDecoder {
     /// Buffers received bytes.
-    pub fn push(&mut self, chunk: Bytes) {
+    pub(crate) fn push(&mut self, chunk: Bytes) {
         match self {
             Self::Felix { reader, .. } => reader.push(chunk),
             Self::Relay { partial } => partial.extend_from_slice(&chunk),
@@ -225,18 +225,12 @@ impl ResponseDecoder {
     }
 
     /// Whether the QUIC stream is usable without authentication, as it is with the relay probe.
-    pub fn is_ready_at_once(&self) -> bool {
+    pub(crate) fn is_ready_at_once(&self) -> bool {
         matches!(self, Self::Relay { .. })
     }
 
-    #[doc(hidden)]
-    #[deprecated(since = "0.2.0", note = "renamed to `decode_next`")]
-    pub fn hear(&mut self) -> Option<Response> {
-        self.decode_next()
-    }
-
     /// Decodes the next complete answer.
-    pub fn decode_next(&mut self) -> Option<Response> {
+    pub(crate) fn decode_next(&mut self) -> Option<Response> {
         match self {
             Self::Relay { partial } => {
                 if partial.len() < ACK_BYTES {
@@ -368,14 +362,6 @@ pub(crate) fn next_frame(reader: &mut FrameReader) -> anyhow::Result<Option<ToCl
         Some(ReadEvent::Fatal(reason)) => anyhow::bail!("{reason}"),
     }
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "renamed to `Response`")]
-pub type Heard = Response;
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "renamed to `ResponseDecoder`")]
-pub type Speaker = ResponseDecoder;
 
 #[cfg(test)]
 mod tests {

@@ -25,8 +25,8 @@ use super::gaps::Gaps;
 use super::protocol::{FelixNames, auth_message, refusal_text};
 use super::spec::{LoadError, Progress};
 use super::token_file::TokenFile;
-use crate::quic::tokio_side::block_on;
-use crate::remote::{Layout, resolve, written_host};
+use crate::remote::{HostAddr, Layout, ServerName};
+use crate::transport::tokio_side::block_on;
 
 /// The read fails if the broker is silent for this long.
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -37,11 +37,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The broker to connect to, and the credentials.
 #[derive(Debug, Clone)]
-pub struct ReadPlan {
+pub(crate) struct ReadPlan {
     /// Any broker of the cluster.
     pub addr: SocketAddr,
-    /// The server name expected in the broker's TLS certificate. If it is empty, that is each broker's host.
-    pub server_name: String,
+    /// The server name expected in the broker's TLS certificate.
+    pub server_name: ServerName,
     /// The TLS configuration, with the trusted CA.
     pub tls: Arc<rustls::ClientConfig>,
     /// Tenant, stream and token.
@@ -51,19 +51,20 @@ pub struct ReadPlan {
 impl ReadPlan {
     pub(crate) fn dialler(&self, features: Features, idle_timeout: Duration) -> Attempt<Dialler> {
         let auth = auth_message(&self.names, Features::ERROR_CODES | features);
-        Dialler::new(
-            Arc::clone(&self.tls),
-            Some(self.server_name.clone()).filter(|name| !name.is_empty()),
-            &auth,
-            idle_timeout,
-        )
+        let fixed_name = match &self.server_name {
+            ServerName::Fixed(name) => Some(name.clone()),
+            ServerName::Host(_) => None,
+        };
+        Dialler::new(Arc::clone(&self.tls), fixed_name, &auth, idle_timeout)
     }
 
     /// What a [`Dialler`] of this plan is given to reach `addr`.
     pub(crate) fn host_port(&self, addr: SocketAddr) -> String {
-        match written_host(addr).filter(|_| self.server_name.is_empty()) {
-            Some(host) => format!("{host}:{}", addr.port()),
-            None => addr.to_string(),
+        match &self.server_name {
+            ServerName::Host(hosts) if let Some(host) = hosts.get(&addr) => {
+                format!("{host}:{}", addr.port())
+            }
+            _ => addr.to_string(),
         }
     }
 
@@ -137,7 +138,7 @@ impl ReadPlan {
 
 /// A stream's shard count and routing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StreamWidth {
+pub(crate) struct StreamWidth {
     /// The number of shards.
     pub shards: u32,
     /// How a key selects a shard.
@@ -145,7 +146,7 @@ pub struct StreamWidth {
 }
 
 /// Asks a broker how many shards the stream has.
-pub fn fetch_width(plan: &ReadPlan) -> Result<StreamWidth, LoadError> {
+pub(crate) fn fetch_width(plan: &ReadPlan) -> Result<StreamWidth, LoadError> {
     let names = &plan.names;
     let request = StreamShards {
         tenant_id: names.tenant.clone(),
@@ -167,7 +168,7 @@ pub fn fetch_width(plan: &ReadPlan) -> Result<StreamWidth, LoadError> {
 }
 
 /// Asks a broker for the client address of each shard's owner.
-pub fn fetch_owners(plan: &ReadPlan) -> Result<Vec<Option<SocketAddr>>, LoadError> {
+pub(crate) fn fetch_owners(plan: &ReadPlan) -> Result<Vec<Option<SocketAddr>>, LoadError> {
     Ok(fetch_layout(plan, OwnedKind::Stream)?
         .owner_addrs()
         .collect())
@@ -192,18 +193,22 @@ pub(crate) fn fetch_layout(plan: &ReadPlan, kind: OwnedKind) -> Result<Layout, L
         let leading = owners
             .iter()
             .filter_map(|owner| owner.node_id.clone().zip(owner.addr.clone()));
+        let (mut brokers, mut advertised) = (BTreeMap::new(), Vec::new());
+        for (node, addr) in BTreeMap::from_iter(listed.chain(leading)) {
+            let resolved = HostAddr::resolve(&addr).ok();
+            brokers.insert(node, resolved.as_ref().map(|it| it.addr));
+            advertised.extend(resolved);
+        }
         Ok(Layout {
-            brokers: BTreeMap::from_iter(listed.chain(leading))
-                .into_iter()
-                .map(|(node, addr)| (node, resolve(&addr).ok()))
-                .collect(),
+            brokers,
+            advertised,
             owners: owners.into_iter().map(|owner| owner.node_id).collect(),
         })
     })
 }
 
 /// Reads a shard from `from` to its current tail, calls `each` for every record, and returns `state`.
-pub fn read_shard<S: Send + 'static>(
+pub(crate) fn read_shard<S: Send + 'static>(
     plan: &ReadPlan,
     shard: u32,
     from: u64,
@@ -333,16 +338,4 @@ async fn read(
     }
     client.close().await;
     Ok(())
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "renamed to `fetch_width`")]
-pub fn ask_width(plan: &ReadPlan) -> Result<StreamWidth, LoadError> {
-    fetch_width(plan)
-}
-
-#[doc(hidden)]
-#[deprecated(since = "0.2.0", note = "renamed to `fetch_owners`")]
-pub fn ask_owners(plan: &ReadPlan) -> Result<Vec<Option<SocketAddr>>, LoadError> {
-    fetch_owners(plan)
 }

@@ -18,12 +18,13 @@ use super::tap::Tap;
 use super::token_file::TokenFile;
 use crate::cpu::CpuShare;
 use crate::meter::Meter;
+use crate::remote::ServerName;
 use crate::schedule::{Pace, ScheduleReport};
 use crate::verify::Ledger;
 
 /// A broker to publish to.
 #[derive(Debug, Clone)]
-pub struct Target {
+pub(crate) struct Target {
     /// Its client address.
     pub addr: SocketAddr,
     /// The shards published through it.
@@ -32,15 +33,15 @@ pub struct Target {
 
 /// The parameters of one load run.
 #[derive(Debug, Clone)]
-pub struct LoadSpec {
+pub(crate) struct LoadSpec {
     /// The run id, which every record carries.
     pub run: u64,
     /// What the load sends: publishes or cache puts to brokers, or batches to the relay probe.
     pub protocol: Protocol,
     /// The servers to publish to. Connection `i` goes to `targets[i % targets.len()]`.
     pub targets: Vec<Target>,
-    /// The name in the servers' certificates. If it is empty, that is each server's host.
-    pub server_name: String,
+    /// The name in the servers' certificates.
+    pub server_name: ServerName,
     /// The TLS configuration, with the trusted CA.
     pub tls: Arc<rustls::ClientConfig>,
     /// Connections in all.
@@ -78,14 +79,14 @@ pub struct LoadSpec {
 
 impl LoadSpec {
     /// Payload bytes of a batch.
-    pub fn batch_bytes(&self) -> u64 {
+    pub(crate) fn batch_bytes(&self) -> u64 {
         self.payload_bytes as u64 * u64::from(self.batch)
     }
 }
 
 /// The outcomes of the batches, warm-up included.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tally {
+pub(crate) struct Tally {
     /// Batches acknowledged.
     pub acked: u64,
     /// Refusals which guarantee that the batch was not written.
@@ -118,7 +119,7 @@ impl Tally {
     }
 
     /// Adds the counts of `other` to these counts.
-    pub fn absorb(&mut self, other: &Tally) {
+    pub(crate) fn absorb(&mut self, other: &Tally) {
         self.acked += other.acked;
         self.refusals += other.refusals;
         self.retried += other.retried;
@@ -134,7 +135,7 @@ impl Tally {
 
 /// The results of a run.
 #[derive(Debug)]
-pub struct LoadReport {
+pub(crate) struct LoadReport {
     /// Latencies and rates.
     pub meter: Meter,
     /// For an open loop: how many batches fell due, were sent late, or were never sent.
@@ -153,7 +154,7 @@ pub struct LoadReport {
 
 /// Why a load run failed.
 #[derive(Debug, thiserror::Error)]
-pub enum LoadError {
+pub(crate) enum LoadError {
     /// The load could not be set up.
     #[error("{0}")]
     Setup(String),
@@ -181,7 +182,7 @@ impl LoadError {
 
 /// The live counters of a run, shared with other threads.
 #[derive(Debug, Default)]
-pub struct Progress {
+pub(crate) struct Progress {
     started: OnceLock<Instant>,
     records: AtomicU64,
     unknown: AtomicU64,
@@ -254,27 +255,27 @@ impl Progress {
     }
 
     /// When the first batch went out; every connection was up then.
-    pub fn started(&self) -> Option<Instant> {
+    pub(crate) fn started(&self) -> Option<Instant> {
         self.started.get().copied()
     }
 
     /// Records acknowledged.
-    pub fn records(&self) -> u64 {
+    pub(crate) fn records(&self) -> u64 {
         self.records.load(Ordering::Relaxed)
     }
 
     /// Batches of unknown outcome.
-    pub fn unknown(&self) -> u64 {
+    pub(crate) fn unknown(&self) -> u64 {
         self.unknown.load(Ordering::Relaxed)
     }
 
     /// Batches that failed.
-    pub fn failed(&self) -> u64 {
+    pub(crate) fn failed(&self) -> u64 {
         self.failed.load(Ordering::Relaxed)
     }
 
     /// Ends the run early but normally: it stops sending, waits for the batches in flight, and reports.
-    pub fn end_soon(&self) {
+    pub(crate) fn end_soon(&self) {
         self.is_ending.store(true, Ordering::Relaxed);
     }
 

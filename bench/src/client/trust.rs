@@ -10,7 +10,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 /// Builds a TLS client config that trusts the CAs in the PEM file `ca`, and orders ciphers as the brokers do.
-pub fn trust(ca: &Path) -> Result<Arc<rustls::ClientConfig>> {
+pub(crate) fn trust(ca: &Path) -> Result<Arc<rustls::ClientConfig>> {
     let mut roots = rustls::RootCertStore::empty();
     let certificates = CertificateDer::pem_file_iter(ca).with_context(|| {
         format!(

@@ -20,9 +20,9 @@ use crate::cache::session::{CachePlan, IDLE_TIMEOUT, Session, connect_with};
 use crate::client::{Gaps, Progress};
 use crate::forward::manage;
 use crate::lose::PATIENCE;
-use crate::quic::tokio_side::block_on;
 use crate::remote::resolve;
 use crate::tenants::kinds::request;
+use crate::transport::tokio_side::block_on;
 
 /// The name of both the stream and the cache.
 const NAME: &str = "operations";

@@ -166,7 +166,7 @@ impl CoreUsage {
 }
 
 /// Sums a metric over all cores in the `/metrics` output `text`. `name` may select by label: `a_total{why="x"}`.
-pub fn metric(text: &str, name: &str) -> f64 {
+pub(crate) fn metric(text: &str, name: &str) -> f64 {
     let (family, labels) = match name.split_once('{') {
         None => (name, ""),
         Some((family, labels)) => (family, labels.trim_end_matches('}')),

@@ -1,32 +1,33 @@
-//! The flags of `forward`.
+//! The flags of `forward`. They describe a load for the other commands that publish, too.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::{Args, Parser, ValueEnum};
 use felix_uring_cli::CommandError;
 use felix_uring_protocol::limits::{MAX_CLIENT_FRAME_BYTES, MAX_PAYLOADS, MAX_RECORD_BYTES};
 use felix_uring_server::quic::SPIN_BUDGET;
 
+use super::sustained::parse_limit;
+use crate::client::{KeyArgs, Seat};
 use crate::record::RECORD_HEADER_BYTES;
-use crate::remote::{RemoteArgs, resolve};
+use crate::remote::RemoteArgs;
 use crate::run_args::{OutputArgs, ServeArgs};
 use crate::units::{parse_bytes, parse_duration, parse_rate};
 
 /// The brokers' default `--spin-us`: how long an idle core busy-polls before it sleeps.
-pub const BROKER_SPIN_US: u64 = SPIN_BUDGET.as_micros() as u64;
+pub(crate) const BROKER_SPIN_US: u64 = SPIN_BUDGET.as_micros() as u64;
 
 /// How a record is made durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Durability {
+pub(crate) enum Durability {
     /// Answered once it is on stable storage; the only mode there is.
     Fsync,
 }
 
 /// When a record is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Ack {
+pub(crate) enum Ack {
     /// Once the leader has it durably.
     Leader,
     /// Once a majority of the replicas has it durably.
@@ -44,7 +45,7 @@ impl Ack {
 
 /// How the records are read back after the run, to check that each acknowledged record was stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Verify {
+pub(crate) enum Verify {
     /// From the files of the stopped brokers; only for a cluster that this tool started.
     Log,
     /// By subscribing to the running brokers.
@@ -78,7 +79,7 @@ pub enum Verify {
     16 outstanding in all, 8 with --in-flight 64 have 512. Exit status 0 means that everything\n\
     acknowledged was found once, unchanged and in order; 5 that it was not; 1 that not all of it\n\
     could be read.")]
-pub struct ForwardArgs {
+pub(crate) struct ForwardArgs {
     /// Broker processes to start
     #[arg(long, default_value_t = 2, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=16))]
     pub brokers: u16,
@@ -154,46 +155,70 @@ pub struct ForwardArgs {
     /// CPU of the load generator
     #[arg(long, value_name = "CPU")]
     pub client_cpu: Option<usize>,
-    /// Client addresses of a running cluster, separated by commas; each publish goes to one that does not own its shard
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', action = clap::ArgAction::Append, value_parser = resolve, requires = "token")]
-    pub addr: Option<SocketAddr>,
-    /// CA file of the running cluster [default: this host's authorities]
-    #[arg(long, value_name = "FILE")]
-    pub ca: Option<PathBuf>,
-    /// Token for the running cluster
-    #[arg(
-        long,
-        value_name = "TOKEN",
-        env = "FELIX_TOKEN",
-        hide_env_values = true
-    )]
-    pub token: Option<String>,
-    /// Admin addresses of the running cluster's brokers, for their resource usage and settings
-    #[arg(long, value_name = "HOST:PORT", value_parser = resolve, value_delimiter = ',')]
-    pub admin: Vec<SocketAddr>,
-    /// Tenant of the token
-    #[arg(long, default_value = "t1", value_name = "NAME")]
-    pub tenant: String,
-    /// Namespace of the stream
-    #[arg(long, default_value = "default", value_name = "NAME")]
-    pub namespace: String,
-    /// Stream of the running cluster; required with --addr
-    #[arg(
-        long,
-        default_value = "events",
-        hide_default_value = true,
-        value_name = "NAME"
-    )]
-    pub stream: String,
-    /// Name in the running brokers' certificates; beside a full NAME the default is each broker's host
-    #[arg(long, default_value = "localhost", value_name = "NAME")]
-    pub server_name: String,
+    #[command(flatten)]
+    pub remote: RemoteArgs,
     /// Keep the report under bench/runs, in a file of this name
     #[arg(long, value_name = "NAME")]
     pub record: Option<String>,
     /// Extra flags for the brokers.
     #[command(flatten)]
     pub serve: ServeArgs,
+    /// Cores of the load generator, which divide the connections [default: 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub load_cores: Option<u16>,
+    /// Run the brokers from this felix-uring program, to measure another build
+    #[arg(long, value_name = "FILE")]
+    pub broker_program: Option<PathBuf>,
+    /// Also start brokers from this felix-uring program, load the two clusters in turns of 50 ms, and report throughput,
+    /// p99 and CPU time divided by those of that program; each of --rounds has new clusters
+    #[arg(long, value_name = "FILE", conflicts_with = "addr")]
+    pub baseline_program: Option<PathBuf>,
+    /// With --baseline-program: alternate whole runs, so that neither build does background work in the other's turn
+    #[arg(long, requires = "baseline_program")]
+    pub whole_runs: bool,
+    /// Replay shards from their start during every other round, and report the drop in publish rate; needs
+    /// at least three --rounds
+    #[arg(long, conflicts_with_all = ["addr", "baseline_program"])]
+    pub replay: bool,
+    /// Shards that --replay reads at once, each with one subscriber [default: 8]
+    #[arg(long, value_name = "N", requires = "replay", value_parser = clap::value_parser!(u32).range(1..=4096))]
+    pub readers: Option<u32>,
+    /// Send the publishes of every shard to every address, whether or not it owns the shard
+    #[arg(long, requires = "addr", conflicts_with = "direct")]
+    pub mixed: bool,
+    /// A file with a token on each line, one for each connection that publishes; --token serves the rest
+    #[arg(long, value_name = "FILE", requires = "addr")]
+    pub connection_tokens: Option<PathBuf>,
+    /// Start at this time, in seconds since 1970 or as in RFC 3339, together with tools on other hosts; see `merge`
+    #[arg(long, value_name = "TIME", requires = "addr", value_parser = crate::merge::parse_time)]
+    pub start_at: Option<SystemTime>,
+    /// `--connections` was not given, so there are as many as it takes to reach every core.
+    #[arg(skip)]
+    pub reaches_every_core: bool,
+    /// The command's `--token-file`.
+    #[arg(skip)]
+    pub token_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub keys: KeyArgs,
+    /// Bytes that each shard keeps; several limits, separated by commas, divide --shards among as many streams
+    #[arg(long, value_name = "BYTES", value_delimiter = ',', value_parser = parse_limit, conflicts_with_all = ["addr", "replay"])]
+    pub retention: Vec<u64>,
+    /// With retention: puts a second that overwrite the 4,096 keys of a cache
+    #[arg(long, value_name = "R/s", value_parser = parse_rate, conflicts_with = "addr")]
+    pub cache_rate: Option<f64>,
+    /// With retention: a second subscriber starts this far behind on the stream that keeps most, and must catch up
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, conflicts_with = "addr")]
+    pub subscriber_behind: Option<Duration>,
+    /// With retention: a broker that leads nothing is stopped for this long, and must catch up
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, conflicts_with = "addr")]
+    pub follower_away: Option<Duration>,
+    /// Confines each broker's helper threads to the CPUs of that broker's cores. Otherwise they may also run on unused
+    /// CPUs.
+    #[arg(skip)]
+    pub is_confined: bool,
+    /// Makes the load take turns with that of another run.
+    #[arg(skip)]
+    pub seat: Option<Seat>,
 }
 
 /// A parser for these flags without a subcommand, for other commands that start a cluster.
@@ -205,13 +230,13 @@ struct FlagsOnly {
 
 impl ForwardArgs {
     /// Parses `flags`; flags that are not given keep their defaults.
-    pub fn of(flags: &[&str]) -> Result<Self, clap::Error> {
+    pub(crate) fn of(flags: &[&str]) -> Result<Self, clap::Error> {
         let words = std::iter::once("forward").chain(flags.iter().copied());
         Ok(FlagsOnly::try_parse_from(words)?.args)
     }
 
     /// Rejects flags that contradict each other.
-    pub fn check(&self) -> Result<(), CommandError> {
+    pub(crate) fn check(&self) -> Result<(), CommandError> {
         let fail = |text: String| Err(CommandError::usage(text));
         if self.payload_bytes < RECORD_HEADER_BYTES as u64 {
             return fail(format!(
@@ -235,16 +260,16 @@ impl ForwardArgs {
         if self.streams as u32 > self.in_flight {
             return fail("--in-flight must be at least --streams, or streams stay idle".into());
         }
-        if self.replicas > self.brokers && self.addr.is_none() {
+        if self.replicas > self.brokers && self.starts_brokers() {
             return fail(format!(
                 "--replicas {} needs as many brokers; --brokers is {}",
                 self.replicas, self.brokers
             ));
         }
-        if self.brokers == 1 && !self.direct && self.addr.is_none() {
+        if self.brokers == 1 && !self.direct && self.starts_brokers() {
             return fail("one broker owns every shard; add --direct or more --brokers".into());
         }
-        if self.addr.is_some() && self.verify == Some(Verify::Log) {
+        if !self.starts_brokers() && self.verify == Some(Verify::Log) {
             return fail(
                 "the files of a cluster that runs elsewhere cannot be read; use --verify subscribe"
                     .into(),
@@ -253,44 +278,48 @@ impl ForwardArgs {
         if self.duration.is_zero() {
             return fail("--duration must be longer than 0".into());
         }
-        Ok(())
+        self.check_scene()
     }
 
-    /// The flags for connecting to a running cluster. `more` holds the addresses of `--addr` after the first.
-    pub(super) fn remote(&self, more: &[SocketAddr]) -> RemoteArgs {
-        RemoteArgs {
-            addr: self.addr.iter().chain(more).copied().collect(),
-            ca: self.ca.clone(),
-            token: self.token.clone(),
-            admin: self.admin.clone(),
-            tenant: self.tenant.clone(),
-            namespace: self.namespace.clone(),
-            stream: self.stream.clone(),
-            server_name: self.server_name.clone(),
-            ..RemoteArgs::default()
+    /// Whether the load goes to a cluster that this tool starts, and not to the running one of `--addr`.
+    pub(crate) fn starts_brokers(&self) -> bool {
+        self.remote.addr.is_empty()
+    }
+
+    /// This load with the connections that it needs if it goes to `brokers` brokers of `cores` cores each.
+    pub(super) fn fitted(&self, brokers: usize, cores: usize) -> Self {
+        let mut args = self.clone();
+        if self.reaches_every_core {
+            let even = usize::from(args.connections).next_multiple_of(brokers * cores);
+            args.connections = even.min(4096) as u16;
         }
+        if self.load_cores > Some(args.connections) {
+            eprintln!("felix-bench: warning: --load-cores above --connections has no effect");
+        }
+        args
     }
 
     /// How the records are read back.
-    pub fn verify_mode(&self) -> Verify {
-        self.verify.unwrap_or(match self.addr {
-            Some(_) => Verify::Subscribe,
-            None => Verify::Log,
+    pub(crate) fn verify_mode(&self) -> Verify {
+        self.verify.unwrap_or(if self.starts_brokers() {
+            Verify::Log
+        } else {
+            Verify::Subscribe
         })
     }
 
     /// How long the brokers busy-poll before they sleep. The relay probe uses the same value, for fairness.
-    pub fn broker_spin_us(&self) -> u64 {
+    pub(crate) fn broker_spin_us(&self) -> u64 {
         broker_spin_us(&self.serve.serve_flags)
     }
 
     /// Whether at most one record is ever in flight.
-    pub fn is_one_outstanding(&self) -> bool {
+    pub(crate) fn is_one_outstanding(&self) -> bool {
         self.connections == 1 && self.in_flight == 1 && self.batch == 1 && self.rate.is_none()
     }
 
     /// Network hops of a publish.
-    pub fn hops(&self) -> u32 {
+    pub(crate) fn hops(&self) -> u32 {
         match self.direct {
             true => 1,
             false => 2,
@@ -298,7 +327,7 @@ impl ForwardArgs {
     }
 
     /// The report's name for the path of a publish: `direct` to the shard's owner, or `forward` through another broker.
-    pub fn mode(&self) -> &'static str {
+    pub(crate) fn mode(&self) -> &'static str {
         match self.direct {
             true => "direct",
             false => "forward",
@@ -307,7 +336,7 @@ impl ForwardArgs {
 }
 
 /// The value of `--spin-us` in the brokers' flags, which a probe must use too for a fair comparison.
-pub fn broker_spin_us(serve_flags: &[String]) -> u64 {
+pub(crate) fn broker_spin_us(serve_flags: &[String]) -> u64 {
     let mut flags = serve_flags.iter();
     while let Some(flag) = flags.next() {
         let value = match flag.strip_prefix("--spin-us") {

@@ -42,7 +42,7 @@ const LEAD: Duration = Duration::from_millis(500);
     felix-bench beside --rounds 5 --small-in-flight 8 --large-in-flight 4 --json beside.json\n\n\
     Both go to one broker, which forwards them over one connection to the owner of both shards. The\n\
     ratio is the 99th percentile beside the large batches by that of the same round without them.")]
-pub struct BesideArgs {
+pub(crate) struct BesideArgs {
     /// Length of each measurement
     #[arg(long, default_value = "2s", value_parser = parse_duration)]
     pub duration: Duration,
@@ -67,7 +67,7 @@ pub struct BesideArgs {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct BesideRound {
+pub(crate) struct BesideRound {
     /// Latency of small publishes without other load.
     pub alone_us: LatencySummary,
     /// Latency of small publishes while large batches are sent.
@@ -83,7 +83,7 @@ pub struct BesideRound {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct BesideReport {
+pub(crate) struct BesideReport {
     /// The name and version of the report's format.
     pub schema: String,
     /// Every round.
@@ -96,7 +96,7 @@ pub struct BesideReport {
     pub clean: bool,
 }
 
-pub fn run_beside(args: &BesideArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+pub(crate) fn run_beside(args: &BesideArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let report = measure(args).map_err(failed)?;
     let text = render(&report);
     args.output.finish(out, &text, &report, report.clean)

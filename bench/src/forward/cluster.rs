@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use felix_uring_protocol::wire::client::messages::OwnedKind;
 use felix_uring_protocol::wire::routing::{Routing, shard_for_key};
 use felix_uring_server::local_cluster::{
     BrokerNode, BrokerProgram, Cluster, ClusterSpec, EtcdSpec, NAMESPACE, ShardedSpec, TENANT,
@@ -16,12 +15,11 @@ use felix_uring_server::local_cluster::{
 
 use super::args::ForwardArgs;
 use super::placement::Placement;
-use super::sustained::Scene;
 use crate::client::{
     FelixNames, LoadError, LoadSpec, Protocol, ReadPlan, Target, fetch_width, trust,
 };
 use crate::cpu::{CpuPlan, CpuShare};
-use crate::remote::{Remote, direct_targets};
+use crate::remote::{Remote, ServerName, direct_targets};
 use crate::schedule::Pace;
 
 /// The name of the stream or cache in a cluster that this tool starts.
@@ -30,13 +28,13 @@ pub(crate) const OWN_STREAM: &str = "bench";
 const TOKEN_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// A cluster to publish to, with addresses and credentials.
-pub struct Destination {
+pub(crate) struct Destination {
     /// The cluster, if this tool started it.
     pub own: Option<Cluster>,
     /// The TLS configuration, with the trusted CA.
     pub tls: Arc<rustls::ClientConfig>,
     /// The server name expected in the brokers' certificates.
-    pub server_name: String,
+    pub server_name: ServerName,
     /// Tenant, stream and token.
     pub names: FelixNames,
     /// The brokers to connect to, and the shards to publish to through each.
@@ -53,7 +51,7 @@ pub struct Destination {
 
 /// Describes a cluster that runs this program as its brokers, on the plan's CPUs. Also returns the brokers that own
 /// shards: all but the first, which forwards.
-pub fn spec_of_own(
+pub(crate) fn spec_of_own(
     dir: &Path,
     plan: &CpuPlan,
     brokers: usize,
@@ -181,9 +179,9 @@ impl Destination {
     }
 
     /// Starts a cluster in which the first broker forwards and the other brokers lead the shards.
-    pub fn start(args: &ForwardArgs, dir: &Path, plan: &CpuPlan) -> Result<Self> {
+    pub(crate) fn start(args: &ForwardArgs, dir: &Path, plan: &CpuPlan) -> Result<Self> {
         let (spec, owners) = spec_of_own(dir, plan, args.brokers.into())?;
-        Self::launch(args, &Scene::default(), spec, owners)
+        Self::launch(args, spec, owners)
     }
 
     /// Starts brokers that all lead shards. Besides the benchmark's stream, they get a second stream and a cache, both
@@ -196,12 +194,7 @@ impl Destination {
     ) -> Result<Self> {
         let (mut spec, _) = spec_of_own(dir, plan, args.brokers.into())?;
         (spec.streams, spec.caches) = (vec![beside.clone()], vec![beside]);
-        Self::launch(
-            args,
-            &Scene::default(),
-            spec,
-            (0..args.brokers.into()).collect(),
-        )
+        Self::launch(args, spec, (0..args.brokers.into()).collect())
     }
 
     pub(super) fn start_placed(args: &ForwardArgs, dir: &Path, placed: &Placement) -> Result<Self> {
@@ -209,7 +202,7 @@ impl Destination {
         // `spec.cpus` has one CPU list per broker, and each broker keeps its helper threads off the other lists. An
         // extra list therefore keeps all helper threads off `placed.reserved`.
         spec.cpus.push(placed.reserved.clone());
-        if let Some(program) = &placed.program {
+        if let Some(program) = &args.broker_program {
             ensure!(
                 program.is_file(),
                 "the broker program {}: no such file",
@@ -217,29 +210,24 @@ impl Destination {
             );
             spec.program = BrokerProgram::serve_of(std::path::absolute(program)?);
         }
-        Self::launch(args, &placed.scene, spec, owners)
+        Self::launch(args, spec, owners)
     }
 
-    fn launch(
-        args: &ForwardArgs,
-        scene: &Scene,
-        mut spec: ClusterSpec,
-        mut owners: Vec<usize>,
-    ) -> Result<Self> {
+    fn launch(args: &ForwardArgs, mut spec: ClusterSpec, mut owners: Vec<usize>) -> Result<Self> {
         spec.etcd = (args.catalog == "etcd").then(|| EtcdSpec::new(1));
         spec.cores_per_node = usize::from(args.cores_per_broker);
         spec.queue_depth = Some(args.queue_depth);
         spec.extra_args = args.serve.serve_flags.clone();
-        owners.retain(|node| Some(*node) != scene.absentee(args));
+        owners.retain(|node| Some(*node) != args.absentee());
         let owner_of: Vec<usize> = (0..args.shards as usize)
             .map(|shard| owners[shard % owners.len()])
             .collect();
-        let (mut streams, mut keys) = (scene.streams(args), Vec::new());
+        let (mut streams, mut keys) = (args.stream_specs(), Vec::new());
         for stream in &mut streams {
             stream.leaders = owner_of[keys.len()..][..stream.shards as usize].to_vec();
             keys.extend(keys_for(stream.shards, Routing::Modulo));
         }
-        if scene.cache_rate.is_some() {
+        if args.cache_rate.is_some() {
             spec.caches.push(ShardedSpec {
                 shards: 1,
                 retention_bytes: None,
@@ -260,14 +248,6 @@ impl Destination {
         Ok(destination)
     }
 
-    /// Asks a running cluster for the stream's shard count and, with `--direct`, its owners.
-    pub fn find(args: &ForwardArgs) -> Result<Self, LoadError> {
-        Self::of_remote(
-            &Remote::connect(&args.remote(&[]), OwnedKind::Stream)?,
-            args.direct,
-        )
-    }
-
     pub(super) fn of_remote(remote: &Remote, direct: bool) -> Result<Self, LoadError> {
         let width = fetch_width(&remote.plan)?;
         let admins = remote
@@ -283,7 +263,7 @@ impl Destination {
     }
 
     /// A closed-loop load on the load generator's CPU. The caller sets the batch size, payload size and duration.
-    pub fn load_spec(&self, run: u64, plan: &CpuPlan) -> LoadSpec {
+    pub(crate) fn load_spec(&self, run: u64, plan: &CpuPlan) -> LoadSpec {
         LoadSpec {
             run,
             protocol: Protocol::Felix(self.names.clone()),
@@ -309,7 +289,7 @@ impl Destination {
     }
 
     /// The address and credentials with which records are read back over the network.
-    pub fn read_plan(&self) -> ReadPlan {
+    pub(crate) fn read_plan(&self) -> ReadPlan {
         ReadPlan {
             addr: self.targets[0].addr,
             server_name: self.server_name.clone(),
@@ -319,7 +299,7 @@ impl Destination {
     }
 
     /// Fails if a broker that this tool started has exited. The error quotes the end of that broker's log output.
-    pub fn check_alive(&mut self) -> Result<()> {
+    pub(crate) fn check_alive(&mut self) -> Result<()> {
         for node in self.own.iter_mut().flat_map(|own| own.nodes_mut()) {
             node.check_alive()?;
         }
@@ -327,7 +307,7 @@ impl Destination {
     }
 
     /// Like [`Self::check_alive`], but only for the leader of shard 0: other brokers may be stopped on purpose.
-    pub fn check_leader(&mut self) -> Result<()> {
+    pub(crate) fn check_leader(&mut self) -> Result<()> {
         let leader = self.owner_of.first().copied();
         if let (Some(own), Some(leader)) = (&mut self.own, leader) {
             own.node_mut(leader).check_alive()?;
@@ -336,19 +316,19 @@ impl Destination {
     }
 
     /// Stops the brokers gracefully. The error names those that did not exit cleanly.
-    pub fn stop(&mut self) -> Result<()> {
+    pub(crate) fn stop(&mut self) -> Result<()> {
         self.own.as_mut().map_or(Ok(()), stop_cleanly)
     }
 
     /// The data directory of the broker that owns a shard.
-    pub fn data_dir_of(&self, shard: u32) -> Option<PathBuf> {
+    pub(crate) fn data_dir_of(&self, shard: u32) -> Option<PathBuf> {
         let owner = *self.owner_of.get(shard as usize)?;
         let own = self.own.as_ref()?;
         Some(own.node(owner).data_dir().to_path_buf())
     }
 
     /// A broker's role in the report: `ingress`, `owner`, `both` or `idle`.
-    pub fn role_of(&self, broker: usize, direct: bool) -> &'static str {
+    pub(crate) fn role_of(&self, broker: usize, direct: bool) -> &'static str {
         let owns = self.owner_of.contains(&broker);
         match (owns, broker == 0 && !direct) {
             (true, true) => "both",
@@ -360,7 +340,7 @@ impl Destination {
 }
 
 /// Finds a routing key for each shard by trying `key-0`, `key-1` and so on. A stream of one shard needs no key.
-pub fn keys_for(shards: u32, routing: Routing) -> Vec<Option<Bytes>> {
+pub(crate) fn keys_for(shards: u32, routing: Routing) -> Vec<Option<Bytes>> {
     if shards <= 1 {
         return vec![None; shards as usize];
     }

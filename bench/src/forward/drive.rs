@@ -15,7 +15,7 @@ const REDRAW: Duration = Duration::from_millis(200);
 
 /// One end of the measured time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Edge {
+pub(crate) enum Edge {
     /// The warm-up is over.
     Start,
     /// The measured time is over.
@@ -24,7 +24,7 @@ pub enum Edge {
 
 /// Runs a load to its end. `at_edge` is called on this thread at both ends of the measured time; `watch` is called
 /// periodically, and an error from it stops the run.
-pub fn drive(
+pub(crate) fn drive(
     label: &str,
     spec: LoadSpec,
     at_edge: impl FnMut(Edge) -> anyhow::Result<()>,

@@ -20,21 +20,20 @@ mod sustained;
 mod tail;
 mod turns;
 
-pub use accounts::metric;
-pub use args::{Ack, BROKER_SPIN_US, Durability, ForwardArgs, Verify, broker_spin_us};
-pub use beside::{BesideArgs, BesideReport, run_beside};
+pub(crate) use accounts::metric;
+pub(crate) use args::{Ack, BROKER_SPIN_US, Durability, ForwardArgs, Verify, broker_spin_us};
+pub(crate) use beside::{BesideArgs, run_beside};
 pub(crate) use bottleneck::Bottleneck;
-pub use cluster::{Destination, keys_for, spec_of_own};
+pub(crate) use cluster::{Destination, keys_for, spec_of_own};
 pub(crate) use cluster::{OWN_STREAM, manage, stop_cleanly};
-pub use drive::{Edge, drive};
-pub use path::{PathProbe, PathSample, one_outstanding};
-pub(crate) use placement::{Launch, Placement};
+pub(crate) use drive::{Edge, drive};
+pub(crate) use path::{PathProbe, PathSample, one_outstanding};
+pub(crate) use placement::Placement;
 pub(crate) use readback::read_back;
-pub use readback::read_back_shard;
-pub use replicas::compare_replicas;
+pub(crate) use readback::read_back_shard;
+pub(crate) use replicas::compare_replicas;
 
 use std::io::Write;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -46,9 +45,7 @@ use crate::interrupt;
 use crate::limits;
 use crate::place::WorkDir;
 use crate::remote::connected;
-use crate::report::{
-    self, BrokerFacts, Described, ReplicaCounts, RunReport, SCHEMA, Workload, describe_host,
-};
+use crate::report::{self, BrokerFacts, ReplicaCounts, RunReport, SCHEMA, Workload, describe_host};
 use crate::run_args::{SEGMENT_BYTES, failed};
 pub(crate) use replay::Replay;
 use rounds::Rounds;
@@ -71,58 +68,39 @@ const USUAL_GROUP_BYTES: u64 = 256 << 10;
 /// Writes in flight while the disk's raw write rate is measured. By default a core has as many commit groups in flight.
 const GROUPS_IN_FLIGHT: usize = 2;
 
-#[deprecated(since = "0.2.0", note = "renamed to `compare_replicas`")]
-pub fn compare_copies(destination: &Destination) -> anyhow::Result<ReplicaCounts> {
-    compare_replicas(destination)
-}
-
-#[deprecated(since = "0.2.0", note = "use `cli::run`")]
-pub fn run_forward(args: &ForwardArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
-    run_launched(args, &Launch::default(), &[], out)
-}
-
 /// Runs the benchmark once on a new cluster and returns its report, or an error if `verdict` fails the run.
-pub(crate) fn measure(
-    args: &ForwardArgs,
-    launch: &Launch,
-) -> Result<Described<RunReport>, CommandError> {
+pub(crate) fn measure(args: &ForwardArgs) -> Result<RunReport, CommandError> {
     args.check()?;
-    let run = on_own_cluster(args, &Placement::new(args, launch, &usable_cpus()))?;
+    let run = on_own_cluster(args, &Placement::new(args, &usable_cpus()))?;
     match verdict(args, &run) {
         Exit::Done => Ok(run),
-        exit => Err(CommandError::new(exit, run.render(report::render))),
+        exit => Err(CommandError::new(exit, run.render())),
     }
 }
 
-pub(crate) fn run_launched(
-    args: &ForwardArgs,
-    launch: &Launch,
-    more_addrs: &[SocketAddr],
-    out: &mut dyn Write,
-) -> Result<Exit, CommandError> {
+pub(crate) fn run_forward(args: &ForwardArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     args.check()?;
-    launch.scene.check(args)?;
-    if launch.replay && args.rounds < 3 {
+    if args.replay && args.rounds < 3 {
         eprintln!("felix-bench: warning: --replay reports nothing with fewer than three --rounds");
     }
-    if args.addr.is_none() && args.ack == Ack::Quorum && args.replicas == 1 {
+    if args.starts_brokers() && args.ack == Ack::Quorum && args.replicas == 1 {
         eprintln!("felix-bench: warning: --ack quorum has no effect with one replica");
     }
-    let report = if args.addr.is_some() {
-        Running::connect(args, more_addrs, launch)?.run(args.rate)?
+    let report = if !args.starts_brokers() {
+        Running::connect(args)?.run(args.rate)?
     } else {
         let owners = usize::from(args.brokers - 1).clamp(1, args.shards as usize);
         let entries = if args.direct { owners } else { 1 };
-        let args = &launch.fitted(args, entries, args.cores_per_broker.into());
-        if let Some(baseline) = &launch.baseline_program {
-            return turns::run(args, launch, baseline, out);
+        let args = &args.fitted(entries, args.cores_per_broker.into());
+        if let Some(baseline) = &args.baseline_program {
+            return turns::run(args, baseline, out);
         }
         eprintln!("felix-bench: starting brokers and measuring; the report follows the last round");
-        on_own_cluster(args, &Placement::new(args, launch, &usable_cpus()))?
+        on_own_cluster(args, &Placement::new(args, &usable_cpus()))?
     };
     // Neither a closed standard output nor a file that cannot be written loses the other form of the report.
     let saved = files(args).try_for_each(|path| report::write_json(&path, &report));
-    write!(out, "{}", report.render(report::render)).map_err(CommandError::failed)?;
+    write!(out, "{}", report.render()).map_err(CommandError::failed)?;
     saved.map_err(failed)?;
     Ok(verdict(args, &report))
 }
@@ -137,25 +115,22 @@ fn files(args: &ForwardArgs) -> impl Iterator<Item = PathBuf> + '_ {
 
 /// The exit status. A run fails if nothing was acknowledged, a record was not read back or does not match, or replicas
 /// differ. A run with retention also fails if a subscriber or a follower did not catch up.
-fn verdict(args: &ForwardArgs, run: &Described<RunReport>) -> Exit {
-    let report = &run.report;
+fn verdict(args: &ForwardArgs, report: &RunReport) -> Exit {
     let is_equal = report.copies.as_ref().is_none_or(ReplicaCounts::is_equal);
     if !report.verify.is_clean() || !is_equal {
         return Exit::Damaged;
     }
     let unchecked =
         args.verify_mode() != Verify::None && report.verify.checked < report.result.records;
-    let is_complete = run.sustained.as_ref().is_none_or(Sustained::is_complete);
-    match report.result.records == 0 || unchecked || run.has_unverified() || !is_complete {
+    let is_complete = report.sustained.as_ref().is_none_or(Sustained::is_complete);
+    match report.result.records == 0 || unchecked || report.caveats.has_unverified() || !is_complete
+    {
         true => Exit::Failed,
         false => Exit::Done,
     }
 }
 
-fn on_own_cluster(
-    args: &ForwardArgs,
-    placed: &Placement,
-) -> Result<Described<RunReport>, CommandError> {
+fn on_own_cluster(args: &ForwardArgs, placed: &Placement) -> Result<RunReport, CommandError> {
     // A run may write many GB, which the default action of a signal would leave behind.
     interrupt::watch()?;
     interrupt::check()?;
@@ -164,7 +139,7 @@ fn on_own_cluster(
         usize::from(args.cores_per_broker),
         args.queue_depth as usize,
     )?;
-    let has_retention = placed.scene.has_retention(args);
+    let has_retention = args.has_retention();
     dir.require_space(least_bytes(args, has_retention))?;
     if args.keep_data {
         dir.keep();
@@ -206,22 +181,23 @@ fn on_own_cluster(
     let mut report = rounds.report(&destination);
     report.verify = verify;
     if args.replicas > 1 {
-        let copies = replicas::compare(&destination, &placed.scene.shards(args), has_retention);
+        let copies = replicas::compare(&destination, &args.stream_shards(), has_retention);
         report.copies = Some(copies.map_err(failed)?);
     }
     if !args.no_probe {
         add_limits(args, &placed.first_hop(args), &dir, &rounds, &mut report).map_err(failed)?;
     }
     complete(args, placed, &mut report, dir.path().to_path_buf());
-    let run = Described {
+    report.caveats.warnings = rounds.account_warnings();
+    let run = RunReport {
+        cluster,
         packet_bytes: rounds.packet_bytes(),
         forwarded_share: rounds.forwarded_share(),
         bottleneck: Some(rounds.bottleneck(&report.result)),
         tail,
         replay: rounds.replay(),
         sustained,
-        warnings: rounds.account_warnings(),
-        ..Described::new(report, cluster)
+        ..report
     };
     Ok(run.with_advice())
 }

@@ -26,7 +26,7 @@ const GROUP_OVERHEAD_BYTES: usize = 256;
 
 /// The echo and write latencies that were measured after one round of publishes.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct PathSample {
+pub(crate) struct PathSample {
     /// The median round-trip time of an echo.
     pub echo_us: f64,
     /// The median latency of a durable write.
@@ -40,7 +40,7 @@ impl PathSample {
 }
 
 /// Measures echoes and durable writes. Dropping it stops its echo server.
-pub struct PathProbe {
+pub(crate) struct PathProbe {
     server: ServerProcess,
     file: PathBuf,
     client_cpu: usize,
@@ -49,7 +49,7 @@ pub struct PathProbe {
 
 impl PathProbe {
     /// Starts the echo server on the CPU of the first broker.
-    pub fn start(dir: &Path, plan: &CpuPlan, payload_bytes: usize) -> Result<Self> {
+    pub(crate) fn start(dir: &Path, plan: &CpuPlan, payload_bytes: usize) -> Result<Self> {
         let home = dir.join("path-probe");
         std::fs::create_dir_all(&home)?;
         Ok(Self {
@@ -61,7 +61,7 @@ impl PathProbe {
     }
 
     /// Measures the echo and the write.
-    pub fn sample(&self) -> Result<PathSample> {
+    pub(crate) fn sample(&self) -> Result<PathSample> {
         let shape = Shape::Echo {
             bytes: self.payload_bytes,
             outstanding: 1,
@@ -90,7 +90,7 @@ impl PathProbe {
 }
 
 /// Compares each round's median publish latency (`p50_us`) with the lower bound measured in the same round.
-pub fn one_outstanding(
+pub(crate) fn one_outstanding(
     hops: u32,
     p50_us: &[f64],
     samples: &[PathSample],

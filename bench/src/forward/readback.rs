@@ -58,7 +58,7 @@ fn from_files(
 }
 
 /// Reads one shard back from the files of the stopped brokers.
-pub fn read_back_shard(
+pub(crate) fn read_back_shard(
     destination: &Destination,
     ledger: &Ledger,
     shard: u32,

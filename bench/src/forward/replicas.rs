@@ -15,14 +15,9 @@ const STABLE: Duration = Duration::from_millis(2500);
 const POLL: Duration = Duration::from_millis(50);
 
 impl Destination {
-    #[deprecated(since = "0.2.0", note = "renamed to `wait_caught_up`")]
-    pub fn wait_level(&self, timeout: Duration) -> Result<()> {
-        self.wait_caught_up(timeout)
-    }
-
     /// Waits until every leader reports no lag and no halted replica. A report can be a second old, so that must last
     /// for `STABLE`.
-    pub fn wait_caught_up(&self, timeout: Duration) -> Result<()> {
+    pub(crate) fn wait_caught_up(&self, timeout: Duration) -> Result<()> {
         let Some(own) = &self.own else {
             return Ok(());
         };
@@ -63,7 +58,7 @@ fn is_caught_up(replication: &serde_json::Value) -> bool {
 }
 
 /// Compares every replica of every shard with its leader's log. The brokers must be stopped.
-pub fn compare_replicas(destination: &Destination) -> Result<ReplicaCounts> {
+pub(crate) fn compare_replicas(destination: &Destination) -> Result<ReplicaCounts> {
     let shards = StreamShard::all(&destination.names.stream, destination.shards);
     compare(destination, &shards, false)
 }

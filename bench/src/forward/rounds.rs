@@ -98,7 +98,7 @@ impl<'a> Rounds<'a> {
             |dir| PathProbe::start(dir, &placed.first_hop(args), args.payload_bytes as usize);
         let path_dir = dir.filter(|_| args.is_one_outstanding());
         let run = random_u64();
-        let is_watched = work_dir.is_some() && placed.scene.has_retention(args);
+        let is_watched = work_dir.is_some() && args.has_retention();
         Ok(Self {
             args,
             placed,
@@ -147,10 +147,12 @@ impl<'a> Rounds<'a> {
         self.accounts = Accounts::new(&destination.admins);
         self.relay_round(destination)?;
         for round in 0..self.args.rounds {
-            if self.placed.replays && round % 2 == 1 {
+            if self.args.replay && round % 2 == 1 {
                 let (plan, shards) = (
                     destination.read_plan(),
-                    destination.shards.min(self.placed.readers),
+                    destination
+                        .shards
+                        .min(self.args.readers.unwrap_or(super::replay::READERS)),
                 );
                 let ((), rate) = replay::beside(&plan, shards, || self.broker_round(destination))?;
                 self.replayed_mb_per_s.push(rate);
@@ -165,7 +167,7 @@ impl<'a> Rounds<'a> {
                 break;
             }
         }
-        if let Some(seat) = &self.placed.seat {
+        if let Some(seat) = &self.args.seat {
             seat.await_end();
         }
         // Stop the probes' processes, so that they do not disturb later measurements.
@@ -189,7 +191,7 @@ impl<'a> Rounds<'a> {
             warmup: args.warmup,
             duration: args.duration,
             request_timeout: args.request_timeout,
-            sockets: match args.cores_per_broker == 1 && args.addr.is_none() {
+            sockets: match args.cores_per_broker == 1 && args.starts_brokers() {
                 true => 1,
                 false => SOCKETS,
             },
@@ -251,8 +253,8 @@ impl<'a> Rounds<'a> {
             .map_err(setup)?;
         let minted = ConnectionTokens::fixed(minted).map(Arc::new);
         let mut progress = Progress::with_tap(tap.or(self.tap.clone()))
-            .of_clients(self.placed.keys, minted.or(self.tokens.clone()))
-            .alternating(self.placed.seat.clone());
+            .of_clients(self.args.keys, minted.or(self.tokens.clone()))
+            .alternating(self.args.seat.clone());
         let is_ours = destination.own.is_some();
         if !is_ours {
             progress =
@@ -293,7 +295,7 @@ impl<'a> Rounds<'a> {
     /// With `--start-at`, when the next round is due.
     fn next_start(&self) -> Option<Instant> {
         let period = self.args.warmup + self.args.duration + ROUND_GAP;
-        let due = self.placed.start_at? + period * self.broker_rounds.len() as u32;
+        let due = self.args.start_at? + period * self.broker_rounds.len() as u32;
         let left = due.duration_since(SystemTime::now()).inspect_err(|late| {
             let late_s = late.duration().as_secs_f64();
             eprintln!(
@@ -351,7 +353,7 @@ impl<'a> Rounds<'a> {
     pub(super) fn bottleneck(&self, result: &RunResult) -> Bottleneck {
         let meters = || self.measured().map(|it| &it.meter);
         let loaded_s = self
-            .placed
+            .args
             .seat
             .as_ref()
             .map(|_| meters().map(|it| it.seconds()).sum());
@@ -363,7 +365,7 @@ impl<'a> Rounds<'a> {
             congested: Spread::of(meters().map(|meter| meter.congested())).median,
         };
         // The tool's own clusters are on loopback, where packets wait only for a CPU.
-        if self.args.addr.is_none() {
+        if self.args.starts_brokers() {
             generator.congested = 0.0;
             cores.iter_mut().for_each(|core| core.congested = 0.0);
         }

@@ -3,7 +3,6 @@
 //! Once a record is acknowledged, nothing that the cluster does and no interrupt costs the report. What could not be
 //! measured or verified is named in it.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -11,14 +10,14 @@ use felix_uring_cli::CommandError;
 use felix_uring_protocol::wire::client::messages::OwnedKind;
 
 use super::rounds::Rounds;
-use super::{Destination, ForwardArgs, Launch, Placement, Verify, complete, load_failed};
+use super::{Destination, ForwardArgs, Placement, Verify, complete, load_failed};
 use crate::client::{
     ConnectionTokens, Consumer, ShardRead, Source, StreamShard, Subscription, Tap, TokenFile,
 };
 use crate::cpu::usable_cpus;
 use crate::interrupt;
 use crate::remote::{Remote, connected};
-use crate::report::{Described, RunReport, ended_early};
+use crate::report::{RunReport, ended_early};
 use crate::run_args::failed;
 use crate::verify::{Ledger, LiveCheck, Unverified, VerifyCounts};
 
@@ -38,19 +37,15 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// `more_addrs` holds the addresses of `--addr` after the first. From here on, an interrupt only ends the load.
-    pub(crate) fn connect(
-        args: &ForwardArgs,
-        more_addrs: &[SocketAddr],
-        launch: &Launch,
-    ) -> Result<Self, CommandError> {
-        let remote = Remote::connect(&args.remote(more_addrs), OwnedKind::Stream);
+    /// From here on, an interrupt only ends the load.
+    pub(crate) fn connect(args: &ForwardArgs) -> Result<Self, CommandError> {
+        let remote = Remote::connect(&args.remote, OwnedKind::Stream);
         let remote = remote.map_err(load_failed)?;
         let mut destination = Destination::of_remote(&remote, args.direct).map_err(load_failed)?;
         let cores = remote.admins.iter().map(|(facts, _)| facts.cores);
         let cores = cores.fold(1, u64::max) as usize;
-        let args = launch.fitted(args, destination.targets.len(), cores);
-        if !args.direct && !launch.mixed {
+        let args = args.fitted(destination.targets.len(), cores);
+        if !args.direct && !args.mixed {
             destination.targets = remote.forwarding_targets(args.connections.into());
             if matches!(remote.layout.mode(&destination.targets), "mixed" | "direct") {
                 eprintln!(
@@ -60,7 +55,7 @@ impl Running {
         }
         destination.targets = connected(&destination.targets, args.connections.into()).to_vec();
         let read_tokens = |path| ConnectionTokens::read(path, args.connections.into());
-        let tokens = launch
+        let tokens = args
             .connection_tokens
             .as_deref()
             .map(read_tokens)
@@ -69,8 +64,8 @@ impl Running {
         let replication = remote.replication();
         interrupt::watch()?;
         Ok(Self {
-            placed: Placement::new(&args, launch, &usable_cpus()),
-            token_file: launch.token_file.as_deref().and_then(TokenFile::renewable),
+            placed: Placement::new(&args, &usable_cpus()),
+            token_file: args.token_file.as_deref().and_then(TokenFile::renewable),
             tokens: tokens.map(Arc::new),
             remote,
             destination,
@@ -84,12 +79,12 @@ impl Running {
     }
 
     /// One run at a fixed `rate`, or in a closed loop.
-    pub(crate) fn run(&mut self, rate: Option<f64>) -> Result<Described<RunReport>, CommandError> {
+    pub(crate) fn run(&mut self, rate: Option<f64>) -> Result<RunReport, CommandError> {
         let args = &ForwardArgs {
             rate,
             ..self.args.clone()
         };
-        let shards = StreamShard::all(&args.stream, self.destination.shards);
+        let shards = StreamShard::all(&args.remote.stream, self.destination.shards);
         let tap = Arc::new(Tap::new(shards));
         let mut rounds = Rounds::new(args, &self.placed, None).map_err(failed)?;
         rounds.on_running_cluster(
@@ -115,12 +110,12 @@ impl Running {
             .take()
             .or_else(|| self.remote.replication());
         let mut run = self.describe(args, &rounds).with_advice();
-        run.warnings = warnings;
+        run.caveats.warnings = warnings;
         if let Some(verifier) = verifier {
             let ledger = rounds.ledger(self.destination.shards);
             let (counts, unverified) = conclude(verifier, &tap, &ledger);
-            run.report.verify = counts;
-            run.unverified = Some(unverified);
+            run.verify = counts;
+            run.caveats.unverified = Some(unverified);
         }
         Ok(run)
     }
@@ -147,7 +142,7 @@ impl Running {
         Ok(verifier)
     }
 
-    fn describe(&self, args: &ForwardArgs, rounds: &Rounds) -> Described<RunReport> {
+    fn describe(&self, args: &ForwardArgs, rounds: &Rounds) -> RunReport {
         let layout = &self.remote.layout;
         let targets = &self.destination.targets;
         let mut report = rounds.report(&self.destination);
@@ -170,12 +165,14 @@ impl Running {
         let has_all = self.remote.admins.len() >= layout.brokers.len();
         let counted = rounds.forwarded_share().filter(|_| has_all);
         let bottleneck = rounds.bottleneck(&report.result);
-        Described {
+        RunReport {
+            cluster: self.remote.facts(),
             packet_bytes: rounds.packet_bytes(),
             forwarded_share: counted.or_else(|| layout.forwarded_share(targets)),
             bottleneck: (!report.rounds.is_empty()).then_some(bottleneck),
-            mergeable: self.placed.start_at.map(|_| rounds.mergeable()),
-            ..self.remote.describe(report, unknown)
+            mergeable: args.start_at.map(|_| rounds.mergeable()),
+            caveats: self.remote.caveats(unknown, Vec::new()),
+            ..report
         }
     }
 }

@@ -20,7 +20,7 @@ const OWNER: &str = "felix_peer_publish_seconds";
 
 /// The median time of a publish in each stage, in microseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Stages {
+pub(crate) struct Stages {
     /// In the client, and between it and the broker it talks to, both ways.
     pub client_us: f64,
     /// In the broker that forwards.

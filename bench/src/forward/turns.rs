@@ -8,18 +8,18 @@ use std::time::Instant;
 use felix_uring_cli::{CommandError, Exit};
 use serde::Serialize;
 
-use super::{ForwardArgs, Launch, Placement, files, measure};
+use super::{ForwardArgs, Placement, files, measure};
 use crate::client::Seat;
 use crate::cpu::usable_cpus;
 use crate::meter::Spread;
-use crate::report::{Described, RunReport, SCHEMA, count, write_json};
+use crate::report::{RunReport, SCHEMA, count, write_json};
 use crate::run_args::failed;
 
 /// Two runs that took turns.
 #[derive(Serialize)]
 struct Pair {
-    baseline: Described<RunReport>,
-    measured: Described<RunReport>,
+    baseline: RunReport,
+    measured: RunReport,
 }
 
 /// The measured program's figures divided by the baseline's, over all pairs.
@@ -40,7 +40,6 @@ struct TurnsReport {
 /// Runs `--rounds` pairs. Each run starts a new cluster, measures once, and skips the relay probe.
 pub(super) fn run(
     args: &ForwardArgs,
-    launch: &Launch,
     baseline: &Path,
     out: &mut dyn Write,
 ) -> Result<Exit, CommandError> {
@@ -49,17 +48,17 @@ pub(super) fn run(
         no_probe: true,
         ..args.clone()
     };
-    let baseline = Launch {
+    let baseline = ForwardArgs {
         broker_program: Some(baseline.into()),
-        ..launch.clone()
+        ..one_round.clone()
     };
     let mut pairs = Vec::new();
     for nth in 1..=args.rounds {
         // Alternate which program goes first, so that neither is favoured.
         let shift = usize::from(nth % 2 == 0);
-        let mut launches = [&baseline, launch];
-        launches.rotate_left(shift);
-        let mut runs = measure_both(&one_round, launches)?;
+        let mut loads = [&baseline, &one_round];
+        loads.rotate_left(shift);
+        let mut runs = measure_both(loads)?;
         runs.rotate_left(shift);
         let [baseline, measured] = runs;
         let pair = Pair { baseline, measured };
@@ -79,23 +78,20 @@ pub(super) fn run(
     Ok(Exit::Done)
 }
 
-fn measure_both(
-    args: &ForwardArgs,
-    launches: [&Launch; 2],
-) -> Result<[Described<RunReport>; 2], CommandError> {
-    let [first, second] = launches;
-    if first.whole_runs || first.scene.has_retention(args) {
+fn measure_both(loads: [&ForwardArgs; 2]) -> Result<[RunReport; 2], CommandError> {
+    let [first, second] = loads;
+    if first.whole_runs || first.has_retention() {
         // In short turns, each cluster would zero, trim and rewrite its segments at the other's expense.
-        return Ok([measure(args, first)?, measure(args, second)?]);
+        return Ok([measure(first)?, measure(second)?]);
     }
-    let threads = Placement::new(args, first, &usable_cpus()).load.len();
-    let seats = Seat::pair(threads, args.rate.is_some());
+    let threads = Placement::new(first, &usable_cpus()).load.len();
+    let seats = Seat::pair(threads, first.rate.is_some());
     let run = |side: usize| {
-        let seated = Launch {
+        let seated = ForwardArgs {
             seat: Some(seats[side].clone()),
-            ..launches[side].clone()
+            ..loads[side].clone()
         };
-        let run = measure(args, &seated);
+        let run = measure(&seated);
         seats[side].leave(Instant::now());
         run
     };
@@ -109,12 +105,12 @@ fn measure_both(
     })
 }
 
-fn summary(run: &Described<RunReport>) -> String {
+fn summary(run: &RunReport) -> String {
     format!(
         "{} records/s, {:.1} us of CPU each, {} verified, packets of {} bytes",
-        count(run.report.result.records_per_s),
-        run.report.cpu_us_per_record(),
-        count(run.report.verify.checked as f64),
+        count(run.result.records_per_s),
+        run.cpu_us_per_record(),
+        count(run.verify.checked as f64),
         run.packet_bytes.unwrap_or(0)
     )
 }
@@ -122,7 +118,7 @@ fn summary(run: &Described<RunReport>) -> String {
 impl Ratios {
     fn of(pairs: &[Pair]) -> Self {
         let ratio = |of: fn(&RunReport) -> f64| {
-            let of_pair = |pair: &Pair| of(&pair.measured.report) / of(&pair.baseline.report);
+            let of_pair = |pair: &Pair| of(&pair.measured) / of(&pair.baseline);
             Spread::of(pairs.iter().map(of_pair))
         };
         Self {

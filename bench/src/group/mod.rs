@@ -23,10 +23,10 @@ use crate::client::{ReadPlan, fetch_width};
 use crate::cpu::{CpuPlan, cpu_seconds, plan_cpus, usable_cpus};
 use crate::forward::{OWN_STREAM, load_failed, spec_of_own, stop_cleanly};
 use crate::interrupt;
-use crate::quic::tokio_side::block_on_cpu;
 use crate::remote::{Remote, RemoteArgs};
-use crate::report::{BrokerFacts, Described, describe_host};
+use crate::report::{BrokerFacts, WithCluster, describe_host};
 use crate::run_args::failed;
+use crate::transport::tokio_side::block_on_cpu;
 use broker::BrokerQueue;
 
 pub(crate) fn run_group(
@@ -34,16 +34,16 @@ pub(crate) fn run_group(
     remote: &RemoteArgs,
     out: &mut dyn Write,
 ) -> Result<Exit, CommandError> {
-    let described = match remote.addr.is_empty() {
+    let run = match remote.addr.is_empty() {
         true => on_own_cluster(args)?,
         false => on_running_cluster(args, remote)?,
     };
-    let text = described.render(GroupReport::render);
-    let is_clean = described.report.phases.iter().all(PhaseResult::is_clean);
-    args.output.finish(out, &text, &described, is_clean)
+    let text = run.render(GroupReport::render);
+    let is_clean = run.report.phases.iter().all(PhaseResult::is_clean);
+    args.output.finish(out, &text, &run, is_clean)
 }
 
-pub(crate) fn on_own_cluster(args: &GroupArgs) -> Result<Described<GroupReport>, CommandError> {
+pub(crate) fn on_own_cluster(args: &GroupArgs) -> Result<WithCluster<GroupReport>, CommandError> {
     let cores = usize::from(args.cores_per_broker);
     let cpus = plan_cpus(&usable_cpus(), args.replicas.into(), cores);
     let dir = args.output.work_dir(cores * usize::from(args.replicas))?;
@@ -58,7 +58,7 @@ pub(crate) fn on_own_cluster(args: &GroupArgs) -> Result<Described<GroupReport>,
         report.consistency = args.ack.name().into();
         let facts = BrokerFacts::of_all(&cluster)?;
         stop_cleanly(&mut cluster)?;
-        Ok(Described::new(report, facts))
+        Ok(WithCluster::new(report, facts))
     };
     run().map_err(failed)
 }
@@ -85,7 +85,7 @@ fn start(args: &GroupArgs, cpus: &CpuPlan, dir: &Path) -> Result<Cluster> {
 fn on_running_cluster(
     args: &GroupArgs,
     remote: &RemoteArgs,
-) -> Result<Described<GroupReport>, CommandError> {
+) -> Result<WithCluster<GroupReport>, CommandError> {
     let remote = Remote::connect(remote, OwnedKind::Stream).map_err(load_failed)?;
     let cpus = CpuPlan::without_brokers();
     interrupt::watch()?;
@@ -96,11 +96,9 @@ fn on_running_cluster(
         Some(known) => (report.replicas, report.consistency) = known,
         None => unknown.extend(["replicas", "consistency"]),
     }
-    let facts = remote.admins.into_iter().map(|(facts, _)| facts);
-    Ok(Described {
-        unknown: unknown.into_iter().map(String::from).collect(),
-        ..Described::new(report, facts.collect())
-    })
+    let mut run = WithCluster::new(report, remote.facts());
+    run.caveats.unknown = unknown.into_iter().map(String::from).collect();
+    Ok(run)
 }
 
 /// Runs the phases with a new group, which is deleted afterwards.

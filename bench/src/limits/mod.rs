@@ -34,7 +34,7 @@ const FILE_BYTES: u64 = 256 << 20;
     felix-bench limits --data-dir /var/lib/felix --write-bytes 64K --json limits.json\n\n\
     The bound of a forwarded publish is the smaller of the disk's rate and\n\
     CPUs / (CPU seconds a byte costs at all QUIC ends on its path).")]
-pub struct LimitsArgs {
+pub(crate) struct LimitsArgs {
     /// Directory on the file system to measure
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
@@ -51,7 +51,7 @@ pub struct LimitsArgs {
 
 /// The disk and QUIC measurements, and the bounds on publish throughput that follow from them.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct LimitsReport {
+pub(crate) struct LimitsReport {
     /// The name and version of the report's format.
     pub schema: String,
     /// Size of a durable write.
@@ -88,7 +88,7 @@ struct FullReport {
 
 /// The cost of one QUIC hop without a broker.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct HopCost {
+pub(crate) struct HopCost {
     /// CPU seconds per 10^9 bytes over one QUIC hop, both ends together.
     pub cpu_s_per_gb: f64,
     /// The hop's throughput, in 10^6 bytes a second.
@@ -96,7 +96,12 @@ pub struct HopCost {
 }
 
 /// Measures durable writes to a temporary file in `dir`.
-pub fn disk(dir: &Path, write_bytes: u64, depth: usize, duration: Duration) -> Result<DiskRate> {
+pub(crate) fn disk(
+    dir: &Path,
+    write_bytes: u64,
+    depth: usize,
+    duration: Duration,
+) -> Result<DiskRate> {
     let path = dir.join("disk-probe");
     let rate = measure_disk(&path, FILE_BYTES, write_bytes as usize, depth, duration);
     // If this fails, the file is removed later with its directory.
@@ -105,7 +110,7 @@ pub fn disk(dir: &Path, write_bytes: u64, depth: usize, duration: Duration) -> R
 }
 
 /// Measures a bulk QUIC transfer between two CPUs, without a broker.
-pub fn hop(
+pub(crate) fn hop(
     dir: &Path,
     sender_cpu: usize,
     receiver_cpu: usize,
@@ -122,12 +127,17 @@ pub fn hop(
 }
 
 /// The lower of the disk's rate and the rate at which `cpus` CPUs can carry data over `hops` hops.
-pub fn bound_mb_per_s(disk_mb_per_s: f64, hop_cpu_s_per_gb: f64, hops: u32, cpus: usize) -> f64 {
+pub(crate) fn bound_mb_per_s(
+    disk_mb_per_s: f64,
+    hop_cpu_s_per_gb: f64,
+    hops: u32,
+    cpus: usize,
+) -> f64 {
     let per_gb = hop_cpu_s_per_gb * f64::from(hops);
     disk_mb_per_s.min(cpus as f64 / per_gb.max(1e-12) * 1e3)
 }
 
-pub fn run_limits(args: &LimitsArgs, out: &mut dyn Write) -> Result<(), CommandError> {
+pub(crate) fn run_limits(args: &LimitsArgs, out: &mut dyn Write) -> Result<(), CommandError> {
     let dir = WorkDir::for_logs(args.data_dir.as_deref(), 1, 128)?;
     let plan = plan_cpus(&crate::cpu::usable_cpus(), 2, 1);
     let unmeasured = |error: &_| eprintln!("bare UDP with offload is not measured: {error}");

@@ -19,11 +19,11 @@ use serde::{Deserialize, Serialize};
 use crate::chart;
 use crate::client::KeyArgs;
 use crate::cpu::{CpuPlan, usable_cpus};
-use crate::forward::{ForwardArgs, Launch, Placement, measure};
+use crate::forward::{ForwardArgs, Placement, measure};
 use crate::group::{GroupArgs, Phase, Workload, on_own_cluster};
-use crate::quic::tokio_side::block_on_cpu;
 use crate::report::{count, describe_host};
 use crate::run_args::{OutputArgs, ServeArgs, failed};
+use crate::transport::tokio_side::block_on_cpu;
 use crate::units::parse_duration;
 use protocol::Peer;
 pub(crate) use report::{PeersReport, SCHEMA};
@@ -153,13 +153,10 @@ impl System {
 }
 
 pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
-    let launch = Launch {
+    let mut load = ForwardArgs {
         broker_program: args.broker_program.clone(),
         keys: args.keys,
         is_confined: true,
-        ..Launch::default()
-    };
-    let mut load = ForwardArgs {
         duration: args.duration,
         warmup: args.warmup,
         output: args.output.clone(),
@@ -177,7 +174,7 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
             .versions
             .insert(peer.program().into(), peer.version().map_err(failed)?);
     }
-    let plan = Placement::new(&load, &launch, &usable_cpus()).plan;
+    let plan = Placement::new(&load, &usable_cpus()).plan;
     report.host = describe_host(args.output.work_dir(1)?.path(), &plan);
     let turn = |system: System, load: &ForwardArgs| {
         let dir = args.output.work_dir(1)?;
@@ -189,7 +186,7 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
                 brokers: if direct { 1 } else { 2 },
                 ..load.clone()
             };
-            return measure(&load, &launch).map(|run| Sample::of(&run.report));
+            return measure(&load).map(|run| Sample::of(&run));
         };
         Server::start(system, dir.path(), plan.brokers[0][0])
             .and_then(|server| {

@@ -6,11 +6,11 @@
 use bytes::Bytes;
 
 /// Bytes before a request's body.
-pub const HEADER_BYTES: usize = 12;
+pub(crate) const HEADER_BYTES: usize = 12;
 /// Length of an answer.
-pub const ACK_BYTES: usize = 16;
+pub(crate) const ACK_BYTES: usize = 16;
 /// The longest body that the relay probe accepts, which equals a broker's limit on client frames.
-pub const MAX_BODY_BYTES: u32 = 16 << 20;
+pub(crate) const MAX_BODY_BYTES: u32 = 16 << 20;
 
 pub(crate) fn header(body_bytes: usize, id: u64) -> Bytes {
     let length = (body_bytes as u32).to_be_bytes();

@@ -18,7 +18,7 @@ const AHEAD_BYTES: usize = 8 << 20;
 
 /// Flags of the hidden subcommand that runs the relay's ingress.
 #[derive(Debug, Clone, Args)]
-pub struct IngressArgs {
+pub(crate) struct IngressArgs {
     /// Address of the relay process that stands in for the shard's owner
     #[arg(long)]
     pub owner: SocketAddr,
@@ -27,7 +27,7 @@ pub struct IngressArgs {
 }
 
 /// Runs until the process is ended.
-pub fn run_ingress(args: IngressArgs) -> Result<()> {
+pub(crate) fn run_ingress(args: IngressArgs) -> Result<()> {
     let IngressArgs { owner, facing } = args;
     rt::spawn_core(facing.core(INGRESS_ID), move || async move {
         let (mut pump, addr) = net::listen(facing.listen, facing.listener()?)?;

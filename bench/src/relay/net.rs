@@ -24,7 +24,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The certificate files of one relay process, for the same mutual TLS that brokers use with each other.
 #[derive(Debug, Clone, clap::Args)]
-pub struct TlsFiles {
+pub(crate) struct TlsFiles {
     /// Authority of all certificates
     #[arg(long)]
     pub ca: PathBuf,
@@ -38,7 +38,7 @@ pub struct TlsFiles {
 
 /// Flags of a process that takes clients, as a broker does.
 #[derive(Debug, Clone, clap::Args)]
-pub struct ListenerArgs {
+pub(crate) struct ListenerArgs {
     /// Where to listen
     #[arg(long)]
     pub listen: SocketAddr,
@@ -63,12 +63,12 @@ pub struct ListenerArgs {
 
 impl ListenerArgs {
     /// The configuration of the client listener.
-    pub fn listener(&self) -> Result<ServerSetup> {
+    pub(crate) fn listener(&self) -> Result<ServerSetup> {
         client_listener(&self.client_cert, &self.client_key)
     }
 
     /// The thread name and CPU of the process's one core.
-    pub fn core(&self, name: &str) -> rt::CoreSpec {
+    pub(crate) fn core(&self, name: &str) -> rt::CoreSpec {
         let mut core = rt::CoreSpec::new(0);
         core.cpu = self.cpu;
         core.name = name.into();
@@ -78,7 +78,7 @@ impl ListenerArgs {
 
 impl TlsFiles {
     /// Mutual TLS between the relay's processes.
-    pub fn peer(&self, node: &str) -> Result<PeerTls> {
+    pub(crate) fn peer(&self, node: &str) -> Result<PeerTls> {
         let paths = PeerTlsPaths {
             cert: self.peer_cert.clone(),
             key: self.peer_key.clone(),
@@ -107,7 +107,7 @@ pub(crate) fn client_listener(cert: &Path, key: &Path) -> Result<ServerSetup> {
 }
 
 /// Seconds since 1970.
-pub fn now_s() -> u64 {
+pub(crate) fn now_s() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 

@@ -35,7 +35,7 @@ const INGRESS_STREAMS: u32 = 1 << 16;
 
 /// Flags of the hidden subcommand that runs the relay's owner.
 #[derive(Debug, Clone, Args)]
-pub struct OwnerArgs {
+pub(crate) struct OwnerArgs {
     /// Where to listen
     #[arg(long)]
     pub listen: SocketAddr,
@@ -68,7 +68,7 @@ pub struct OwnerArgs {
 }
 
 /// Runs until the process is ended.
-pub fn run_owner(args: OwnerArgs) -> Result<()> {
+pub(crate) fn run_owner(args: OwnerArgs) -> Result<()> {
     let setup = match (&args.client_cert, &args.client_key) {
         (Some(cert), Some(key)) => net::client_listener(cert, key)?,
         _ => ServerSetup {

@@ -17,7 +17,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The CPUs of the relay's processes, and their settings for acknowledging and polling.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RelayPlan {
+pub(crate) struct RelayPlan {
     /// The ingress's CPU. With `None` there is no ingress, and clients connect to the owner.
     pub ingress: Option<usize>,
     /// The owner's CPU.
@@ -31,7 +31,7 @@ pub struct RelayPlan {
 }
 
 /// The running relay; its processes end when it is dropped.
-pub struct RelayPair {
+pub(crate) struct RelayPair {
     ingress: Option<ChildProcess>,
     owner: ChildProcess,
     replicas: Vec<ChildProcess>,
@@ -41,7 +41,7 @@ pub struct RelayPair {
 
 impl RelayPair {
     /// Starts the relay in `dir`, which must allow direct I/O.
-    pub fn start(dir: &Path, plan: RelayPlan) -> Result<Self> {
+    pub(crate) fn start(dir: &Path, plan: RelayPlan) -> Result<Self> {
         std::fs::create_dir_all(dir)?;
         let authority = Authority::open_or_create(dir, 30)?;
         let starter = |home, id, cpu, takes_clients| Starter {
@@ -88,23 +88,23 @@ impl RelayPair {
     }
 
     /// Where clients connect.
-    pub fn addr(&self) -> SocketAddr {
+    pub(crate) fn addr(&self) -> SocketAddr {
         self.addr
     }
 
     /// The CA file that clients must trust.
-    pub fn ca(&self) -> PathBuf {
+    pub(crate) fn ca(&self) -> PathBuf {
         self.dir.join("ca.pem")
     }
 
     /// The CPU seconds used so far, as `[ingress, owner]`.
-    pub fn cpu_seconds(&self) -> [f64; 2] {
+    pub(crate) fn cpu_seconds(&self) -> [f64; 2] {
         let of = |child: &ChildProcess| process_cpu_seconds_of(child.pid()).unwrap_or(0.0);
         [self.ingress.as_ref().map_or(0.0, of), of(&self.owner)]
     }
 
     /// Fails if one of the processes has exited. The error quotes the end of that process's output.
-    pub fn check_alive(&mut self) -> Result<()> {
+    pub(crate) fn check_alive(&mut self) -> Result<()> {
         let ingress = self.ingress.as_mut().map(|child| ("ingress", child));
         let replicas = self.replicas.iter_mut().map(|child| ("replica", child));
         let all = ingress

@@ -11,7 +11,7 @@ use super::model::Host;
 use crate::cpu::{CpuPlan, usable_cpus};
 
 /// Describes this host. A field that cannot be determined stays empty.
-pub fn describe_host(data_dir: &Path, plan: &CpuPlan) -> Host {
+pub(crate) fn describe_host(data_dir: &Path, plan: &CpuPlan) -> Host {
     let mut placement = plan.brokers.clone();
     placement.push(vec![plan.client]);
     Host {
@@ -55,7 +55,7 @@ fn line(path: &str) -> String {
 }
 
 /// The present moment as `2025-01-31T12:00:00Z`.
-pub fn utc_now() -> String {
+pub(crate) fn utc_now() -> String {
     let format =
         time::macros::format_description!("[year]-[month]-[day]T[hour]:[minute]:[second]Z");
     time::OffsetDateTime::now_utc()
@@ -64,7 +64,7 @@ pub fn utc_now() -> String {
 }
 
 /// The git commit of the build, with `+` for uncommitted changes; empty when built outside a checkout.
-pub fn commit() -> String {
+pub(crate) fn commit() -> String {
     felix_uring_protocol::version::commit().to_owned()
 }
 

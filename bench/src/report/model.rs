@@ -4,17 +4,21 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize};
 
+use super::{BrokerFacts, Caveats};
+use crate::forward::{Bottleneck, Replay, Sustained, Tail};
+use crate::merge::Mergeable;
 use crate::meter::{LatencySummary, SeriesPoint, Spread};
 use crate::verify::VerifyCounts;
 
 /// The name and version of the report's format.
-pub const SCHEMA: &str = "felix-bench/1";
+pub(crate) const SCHEMA: &str = "felix-bench/1";
 
 /// The report of the `felix-bench forward` command, which measures publishes.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct RunReport {
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct RunReport {
     /// The name and version of the report's format: [`SCHEMA`].
     pub schema: String,
     /// The parameters of the run.
@@ -38,6 +42,44 @@ pub struct RunReport {
     pub series: Vec<SeriesPoint>,
     /// Latency distribution: quantile and microseconds.
     pub latency_curve: Vec<(f64, f64)>,
+    #[serde(default, deserialize_with = "if_readable")]
+    pub cluster: Vec<BrokerFacts>,
+    /// The largest UDP payload from the load generator to the brokers, if the command measures it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub packet_bytes: Option<u16>,
+    /// For a run at a fixed rate: the p99 latency of a publish inside the broker, of a disk write, and of a raw write
+    /// without a broker.
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    pub tail: Option<Tail>,
+    /// For a run with `--replay`: how subscribers that reread the stream affected the publishers.
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    pub replay: Option<Replay>,
+    /// For a run with retention: its timeline, and the figures after the retained data has turned over.
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    pub sustained: Option<Sustained>,
+    /// The share of the publishes that went through a broker which does not own their shard.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forwarded_share: Option<f64>,
+    #[serde(default, deserialize_with = "if_readable")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bottleneck: Option<Bottleneck>,
+    /// What would raise the rate, beyond what the limit says.
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    pub advice: Option<&'static str>,
+    /// For a run with `--start-at`.
+    #[serde(default, deserialize_with = "if_readable")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mergeable: Option<Mergeable>,
+    #[serde(flatten)]
+    pub caveats: Caveats,
+}
+
+/// Leaves out a part that an earlier version wrote with fewer fields, so that `plot` still draws that report.
+fn if_readable<'de, D: Deserializer<'de>, T: DeserializeOwned + Default>(
+    from: D,
+) -> Result<T, D::Error> {
+    let part = serde_json::Value::deserialize(from)?;
+    Ok(serde_json::from_value(part).unwrap_or_default())
 }
 
 impl RunReport {
@@ -52,7 +94,7 @@ impl RunReport {
 
 /// The comparison of the followers' logs with their leader's, after the run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct ReplicaCounts {
+pub(crate) struct ReplicaCounts {
     /// Follower logs compared; a shard of three replicas has two.
     pub copies: u64,
     /// Records compared.
@@ -65,14 +107,14 @@ pub struct ReplicaCounts {
 
 impl ReplicaCounts {
     /// Whether every follower's log equals its leader's.
-    pub fn is_equal(&self) -> bool {
+    pub(crate) fn is_equal(&self) -> bool {
         self.unequal == 0
     }
 }
 
 /// The parameters of the run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Workload {
+pub(crate) struct Workload {
     /// How publishes reached the owner: `forward` or `direct`; for a cluster that was already running also `mixed` or
     /// `unknown`.
     pub mode: String,
@@ -112,7 +154,7 @@ pub struct Workload {
 
 /// The results of a run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct RunResult {
+pub(crate) struct RunResult {
     /// Records acknowledged in the measured time, all rounds.
     pub records: u64,
     /// Payload bytes of the records counted in `records`.
@@ -161,7 +203,7 @@ impl RunResult {
 
 /// One measured round.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Round {
+pub(crate) struct Round {
     /// Acknowledged records per second.
     pub records_per_s: f64,
     /// 10^6 payload bytes a second.
@@ -176,7 +218,7 @@ pub struct Round {
 
 /// One broker's resource usage during the measured time, as it reports it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct BrokerAccount {
+pub(crate) struct BrokerAccount {
     /// The broker's node id.
     pub node_id: String,
     /// The broker's part in the run: `ingress`, `owner`, `both` of these, `follower`, `idle` or `unknown`.
@@ -199,7 +241,7 @@ pub struct BrokerAccount {
 
 /// The host's disk and network baselines without a broker, measured in the same run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Limits {
+pub(crate) struct Limits {
     /// The disk's throughput for synced writes without a broker, each as large as a typical commit group of the owner.
     pub disk_append_mb_per_s: Option<f64>,
     /// Bytes of each write in the measurement of `disk_append_mb_per_s`.
@@ -232,7 +274,7 @@ pub struct Limits {
 /// The latency with one record in flight, and that of QUIC round trips (echoes) and raw disk writes in the same rounds,
 /// in microseconds.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct OneOutstanding {
+pub(crate) struct OneOutstanding {
     /// The median publish latency of each round, summarised over the rounds.
     pub p50_us: Spread,
     /// Network hops of a publish: 1 if direct, 2 if forwarded.
@@ -247,7 +289,7 @@ pub struct OneOutstanding {
 
 /// The host on which the run was measured.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Host {
+pub(crate) struct Host {
     /// The host name.
     pub name: String,
     /// The processor's model name.

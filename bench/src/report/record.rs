@@ -17,7 +17,7 @@ struct WithSettings<R, S> {
 }
 
 /// Writes a report as JSON, atomically. The command's flags are added as `settings`.
-pub fn write_json(path: &Path, report: &impl Serialize) -> Result<()> {
+pub(crate) fn write_json(path: &Path, report: &impl Serialize) -> Result<()> {
     let mut text = match crate::invocation::settings() {
         Some(settings) if serde_json::to_value(report)?.is_object() => {
             serde_json::to_string_pretty(&WithSettings { report, settings })?
@@ -45,7 +45,7 @@ pub(crate) fn read_json<T: DeserializeOwned>(
 }
 
 /// The directory in which `--record` keeps reports: `bench/runs/DATE-HOST-COMMIT`.
-pub fn record_dir() -> PathBuf {
+pub(crate) fn record_dir() -> PathBuf {
     let day: String = utc_now().chars().take(10).collect();
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let commit = match commit() {

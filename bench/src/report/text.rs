@@ -9,12 +9,40 @@ use crate::meter::{LatencySummary, Spread};
 /// With more shards than this, the text gives only the lowest and highest per-shard record count.
 const LISTED_SHARDS: usize = 16;
 
-/// Formats the report as text.
-pub fn render(report: &RunReport) -> String {
-    let mut out = String::new();
-    // Writing to a string does not fail.
-    let _ = write_report(&mut out, report);
-    out
+impl RunReport {
+    /// Formats the report as text.
+    pub(crate) fn render(&self) -> String {
+        let mut out = String::new();
+        // Writing to a string does not fail.
+        let _ = write_report(&mut out, self);
+        out + &self
+            .caveats
+            .render(&self.optional_measurements(), &self.cluster)
+    }
+
+    fn optional_measurements(&self) -> String {
+        let mut out = String::new();
+        if let Some(sustained) = &self.sustained {
+            out += &format!("{sustained}\n");
+        }
+        out.extend(self.forwarded_share.map(forwarded));
+        if let Some(bottleneck) = &self.bottleneck {
+            out += &format!("{bottleneck}\n");
+        }
+        if let Some(advice) = self.advice {
+            out += &format!("advice        {advice}\n");
+        }
+        if let Some(replay) = self.replay {
+            out += &format!("replay        {replay}\n");
+        }
+        if let Some(tail) = self.tail {
+            out += &format!("p99           {tail}\n");
+        }
+        if let Some(bytes) = self.packet_bytes {
+            out += &format!("client        packets of {bytes} bytes to the brokers\n");
+        }
+        out
+    }
 }
 
 /// A load in a few words, such as "single records of 100 B, 8 clients with 64 in flight".
@@ -240,7 +268,7 @@ fn write_verify(out: &mut String, report: &RunReport) -> std::fmt::Result {
 }
 
 /// Formats the percentiles on one line, as `p50 1.20 ms p90 ...`.
-pub fn percentiles(l: &LatencySummary) -> String {
+pub(crate) fn percentiles(l: &LatencySummary) -> String {
     format!(
         "p50 {}  p90 {}  p99 {}  p99.9 {}  p99.99 {}  max {}",
         micros(l.p50),
@@ -253,7 +281,7 @@ pub fn percentiles(l: &LatencySummary) -> String {
 }
 
 /// Formats a number of microseconds in us, ms or s, depending on its size.
-pub fn micros(us: f64) -> String {
+pub(crate) fn micros(us: f64) -> String {
     match us {
         us if us < 1_000.0 => format!("{us:.0} us"),
         us if us < 1e6 => format!("{:.2} ms", us / 1e3),
@@ -262,7 +290,7 @@ pub fn micros(us: f64) -> String {
 }
 
 /// Formats a whole number with thousands separators.
-pub fn count(n: f64) -> String {
+pub(crate) fn count(n: f64) -> String {
     let digits = format!("{:.0}", n.max(0.0));
     let mut out = String::new();
     for (i, digit) in digits.chars().enumerate() {
@@ -274,7 +302,7 @@ pub fn count(n: f64) -> String {
     out
 }
 
-pub(super) fn forwarded(share: f64) -> String {
+fn forwarded(share: f64) -> String {
     format!("forwarded     {:.1} % of the publishes\n", 100.0 * share)
 }
 
@@ -304,7 +332,7 @@ mod tests {
         report.result.unsent = 5;
         report.result.self_late = 3;
         report.verify.missing = 2;
-        let text = render(&report);
+        let text = report.render();
         for part in ["5 records fell due", "SCHEDULE", "2 missing"] {
             assert!(text.contains(part), "{part:?} not in {text}");
         }

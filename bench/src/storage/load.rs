@@ -18,7 +18,7 @@ const TAIL_READ_BYTES: usize = 1 << 20;
 
 /// Parameters of `bench_append`.
 #[derive(Debug, Clone)]
-pub struct AppendBench {
+pub(crate) struct AppendBench {
     /// Number of logs, which are appended to round robin.
     pub shards: u32,
     /// Payload bytes in each record.
@@ -53,7 +53,7 @@ pub struct AppendBench {
 
 impl AppendBench {
     /// One-record appends to `shards` logs, 4,096 outstanding, for a second, without spinning.
-    pub fn new(shards: u32, payload_bytes: usize) -> Self {
+    pub(crate) fn new(shards: u32, payload_bytes: usize) -> Self {
         Self {
             shards,
             payload_bytes,
@@ -75,7 +75,7 @@ impl AppendBench {
 
 /// The result of [`bench_append`].
 #[derive(Debug, Clone, Serialize)]
-pub struct AppendReport {
+pub(crate) struct AppendReport {
     /// Records that became durable during the measurement.
     pub records: u64,
     /// Length of the measured time.
@@ -101,18 +101,18 @@ pub struct AppendReport {
 
 impl AppendReport {
     /// Durable records a second.
-    pub fn records_per_s(&self) -> f64 {
+    pub(crate) fn records_per_s(&self) -> f64 {
         self.records as f64 / self.seconds
     }
 
     /// Bytes to the disk a second, in units of 10^6.
-    pub fn disk_mb_per_s(&self) -> f64 {
+    pub(crate) fn disk_mb_per_s(&self) -> f64 {
         self.committed_bytes as f64 / self.seconds / 1e6
     }
 }
 
 /// Runs closed-loop appends against a storage in a fresh directory below `dir`; blocks the caller.
-pub fn bench_append(dir: &Path, bench: &AppendBench) -> Result<AppendReport> {
+pub(crate) fn bench_append(dir: &Path, bench: &AppendBench) -> Result<AppendReport> {
     in_scratch_dir(dir, "append", |dir| run(dir, bench.clone()))
 }
 
@@ -341,7 +341,7 @@ impl<'a> AppendLoad<'a> {
             if last.replace(log) == Some(log) {
                 continue;
             }
-            let from = &mut self.read_to[log.0 as usize];
+            let from = &mut self.read_to[log.index()];
             while let Some(batch) = self.storage.read_recent(log, *from, TAIL_READ_BYTES) {
                 self.tail_records += batch.records.len() as u64;
                 *from = batch.next_offset;

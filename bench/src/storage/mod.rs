@@ -13,21 +13,22 @@ mod replay;
 use std::path::Path;
 use std::time::Duration;
 
+use felix_uring_server::host::read_clock;
 use serde::Serialize;
 use shard_executor::rt::{CoreSpec, spawn_core};
 use storage_uring::{LogKind, LogName, LogRef, Storage, StorageConfig, StorageError, recover};
 
-pub use load::{AppendBench, AppendReport, bench_append};
-pub use probes::{RawFiles, RawReport};
-pub use reads::{ReadBench, ReadReport, bench_read};
-pub use recovery::{RecoveryBench, RecoveryRun, bench_recovery};
-pub use replay::{ReplayReport, ShardedReplayReport, bench_replay, bench_sharded_replay};
+pub(crate) use load::{AppendBench, AppendReport, bench_append};
+pub(crate) use probes::{RawFiles, RawReport};
+pub(crate) use reads::{ReadBench, ReadReport, bench_read};
+pub(crate) use recovery::{RecoveryBench, RecoveryRun, bench_recovery};
+pub(crate) use replay::{ReplayReport, bench_replay, bench_sharded_replay};
 
 type Result<T, E = StorageError> = std::result::Result<T, E>;
 
 /// Percentiles in microseconds.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
-pub struct Percentiles {
+pub(crate) struct Percentiles {
     /// Median.
     pub p50: u32,
     /// 99th percentile.
@@ -63,20 +64,8 @@ impl Percentiles {
     }
 }
 
-pub(crate) fn thread_cpu() -> Duration {
-    let mut time = libc::timespec {
-        tv_sec: 0,
-        tv_nsec: 0,
-    };
-    // SAFETY: the call writes only to `time`, which outlives it.
-    let answer = unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
-    if answer != 0 {
-        return Duration::ZERO;
-    }
-    Duration::new(
-        u64::try_from(time.tv_sec).unwrap_or(0),
-        u32::try_from(time.tv_nsec).unwrap_or(0),
-    )
+fn thread_cpu() -> Duration {
+    read_clock(libc::CLOCK_THREAD_CPUTIME_ID)
 }
 
 /// Passes `work` a path below `dir` at which to create a directory, and removes that directory afterwards.

@@ -18,7 +18,7 @@ use super::{Percentiles, Result, failed, thread_cpu};
 
 /// What a probe measured.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct RawReport {
+pub(crate) struct RawReport {
     /// Number of synced writes or, in a read probe, of reads.
     pub writes: u64,
     /// `writes` per second.
@@ -163,7 +163,7 @@ impl Writer {
 
 /// Files prepared like segments: every block written with zeros and synced. The rate of plain writes to them is the
 /// upper bound for a core log with commits of the same sizes.
-pub struct RawFiles {
+pub(crate) struct RawFiles {
     files: Vec<File>,
     /// CPU the writing thread is bound to.
     cpu: Option<usize>,
@@ -176,7 +176,12 @@ pub struct RawFiles {
 
 impl RawFiles {
     /// Prepares `count` files of `file_bytes` below `dir`, to be written from `cpu`.
-    pub fn prepare(dir: &Path, count: usize, file_bytes: u64, cpu: Option<usize>) -> Result<Self> {
+    pub(crate) fn prepare(
+        dir: &Path,
+        count: usize,
+        file_bytes: u64,
+        cpu: Option<usize>,
+    ) -> Result<Self> {
         let place = ProbeDir::new(dir, "raw")?;
         let files = (0..count.max(1))
             .map(|index| place.written_file(index, file_bytes))
@@ -192,7 +197,12 @@ impl RawFiles {
 
     /// Writes the files sequentially for `duration`, wrapping around after the last one. Keeps `depth` writes in
     /// flight, and cycles through `sizes` for their lengths.
-    pub fn write(&mut self, sizes: &[u32], depth: usize, duration: Duration) -> Result<RawReport> {
+    pub(crate) fn write(
+        &mut self,
+        sizes: &[u32],
+        depth: usize,
+        duration: Duration,
+    ) -> Result<RawReport> {
         let aligned = |size: &u32| align_up(u64::from(*size).max(1)) as usize;
         let sizes: Vec<usize> = sizes.iter().map(aligned).collect();
         let Some(&largest) = sizes.iter().max() else {

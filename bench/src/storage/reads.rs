@@ -15,7 +15,7 @@ use super::{RawReport, Result, failed, in_scratch_dir, thread_cpu, with_storage}
 
 /// Parameters of `bench_read`.
 #[derive(Debug, Clone)]
-pub struct ReadBench {
+pub(crate) struct ReadBench {
     /// Number of logs. They are written round robin, then read one after the other.
     pub shards: u32,
     /// Payload bytes in each record.
@@ -32,7 +32,7 @@ pub struct ReadBench {
 
 /// The result of [`bench_read`].
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct ReadReport {
+pub(crate) struct ReadReport {
     /// Records read.
     pub records: u64,
     /// Payload read, in 10^6 bytes a second.
@@ -53,18 +53,18 @@ pub struct ReadReport {
 
 impl ReadReport {
     /// The storage's device throughput as a fraction of the raw reads' throughput.
-    pub fn ratio(&self) -> f64 {
+    pub(crate) fn ratio(&self) -> f64 {
         self.device_mb_per_s / self.raw.mb_per_s.max(1e-9)
     }
 
     /// Seconds of recovery per GiB of segments.
-    pub fn recovery_s_per_gib(&self) -> f64 {
+    pub(crate) fn recovery_s_per_gib(&self) -> f64 {
         self.recovery_s / (self.recovery_bytes.max(1) as f64 / f64::from(1u32 << 30))
     }
 }
 
 /// Writes logs to a fresh directory below `dir`, recovers them, and reads them; blocks the caller.
-pub fn bench_read(dir: &Path, bench: &ReadBench) -> Result<ReadReport> {
+pub(crate) fn bench_read(dir: &Path, bench: &ReadBench) -> Result<ReadReport> {
     in_scratch_dir(dir, "read", |dir| run(dir, bench))
 }
 

@@ -11,7 +11,7 @@ use super::{ReadBench, Result, failed, in_scratch_dir};
 
 /// Parameters of `bench_recovery`.
 #[derive(Debug, Clone)]
-pub struct RecoveryBench {
+pub(crate) struct RecoveryBench {
     /// The number of logs.
     pub shards: u32,
     /// Total payload bytes to write; each log gets at least one record.
@@ -24,7 +24,7 @@ pub struct RecoveryBench {
 
 /// The result of [`bench_recovery`].
 #[derive(Debug, Clone, Copy, Serialize)]
-pub struct RecoveryRun {
+pub(crate) struct RecoveryRun {
     /// Logs found.
     pub shards: u32,
     /// Records found.
@@ -41,13 +41,13 @@ pub struct RecoveryRun {
 
 impl RecoveryRun {
     /// Seconds of recovery per GiB of segments.
-    pub fn s_per_gib(&self) -> f64 {
+    pub(crate) fn s_per_gib(&self) -> f64 {
         self.recovery_s / (self.bytes.max(1) as f64 / f64::from(1u32 << 30))
     }
 }
 
 /// Writes logs to a fresh directory below `dir`, closes the storage, and measures the restart; blocks the caller.
-pub fn bench_recovery(dir: &Path, bench: &RecoveryBench) -> Result<RecoveryRun> {
+pub(crate) fn bench_recovery(dir: &Path, bench: &RecoveryBench) -> Result<RecoveryRun> {
     in_scratch_dir(dir, "recovery", |dir| run(dir, bench))
 }
 

@@ -16,7 +16,7 @@ const REWRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The bytes stored for a log, and the bytes read from the device to replay it.
 #[derive(Debug, Clone, Copy)]
-pub struct ReplayReport {
+pub(crate) struct ReplayReport {
     /// Disk space that the log's records take, in bytes, including headers and padding.
     pub stored: u64,
     /// Bytes read for a subscriber, which consumes every record of each read.
@@ -27,7 +27,7 @@ pub struct ReplayReport {
 
 /// Writes `records` (16,000 at most) of 100 bytes, each in its own commit group, and replays them before and after
 /// their segment is rewritten; blocks the caller.
-pub fn bench_replay(dir: &Path, records: u64) -> Result<[ReplayReport; 2]> {
+pub(crate) fn bench_replay(dir: &Path, records: u64) -> Result<[ReplayReport; 2]> {
     in_scratch_dir(dir, "replay", |dir| run(dir, records))
 }
 
@@ -75,7 +75,7 @@ async fn replay(storage: &Storage, log: LogRef, stored: u64) -> Result<ReplayRep
 
 /// The read amplification of replays (bytes read from the device per byte of payload), and the cost of regrouping.
 #[derive(Debug, Clone, Copy)]
-pub struct ShardedReplayReport {
+pub(crate) struct ShardedReplayReport {
     /// With a reader on every log at once.
     pub all_logs: f64,
     /// With a reader on one log.
@@ -93,7 +93,11 @@ pub struct ShardedReplayReport {
 ///
 /// # Errors
 /// When the storage fails, or a record comes back other than it was written.
-pub fn bench_sharded_replay(dir: &Path, logs: u32, records: u64) -> Result<ShardedReplayReport> {
+pub(crate) fn bench_sharded_replay(
+    dir: &Path,
+    logs: u32,
+    records: u64,
+) -> Result<ShardedReplayReport> {
     let round = ReadBench {
         shards: logs,
         payload_bytes: 200,

@@ -26,7 +26,7 @@ const MAX_BATCH_BYTES: u64 = 8 << 20;
     The publisher has at most --in-flight batches that not every subscriber has, so broker and\n\
     bare fan-out are loaded alike. Between the rounds one record at a time goes from publisher to\n\
     subscriber, beside one durable write and two echoes.")]
-pub struct SubscribeArgs {
+pub(crate) struct SubscribeArgs {
     /// Subscribers, each with a connection of its own
     #[arg(long, default_value_t = 10, value_name = "N")]
     pub subscribers: u32,
@@ -79,7 +79,7 @@ pub struct SubscribeArgs {
 
 impl SubscribeArgs {
     /// Rejects flags that are out of range or contradict each other.
-    pub fn check(&self) -> Result<(), CommandError> {
+    pub(crate) fn check(&self) -> Result<(), CommandError> {
         let fail = |why: String| Err(CommandError::usage(why));
         if self.payload_bytes < RECORD_HEADER_BYTES as u64 {
             return fail(format!(

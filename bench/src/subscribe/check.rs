@@ -9,7 +9,7 @@ use crate::record::parse_record;
 
 /// The result of checking a run's deliveries. All counts but `checked` must be 0.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FanoutVerify {
+pub(crate) struct FanoutVerify {
     /// Deliveries checked.
     pub checked: u64,
     /// Records a subscriber never got.
@@ -24,12 +24,12 @@ pub struct FanoutVerify {
 
 impl FanoutVerify {
     /// Whether every delivery was correct.
-    pub fn is_clean(&self) -> bool {
+    pub(crate) fn is_clean(&self) -> bool {
         self.missing + self.duplicated + self.corrupt + self.misplaced == 0
     }
 
     /// Adds the counts of `other`, such as those of another round.
-    pub fn absorb(&mut self, other: &Self) {
+    pub(crate) fn absorb(&mut self, other: &Self) {
         self.checked += other.checked;
         self.missing += other.missing;
         self.duplicated += other.duplicated;

@@ -288,7 +288,7 @@ impl Fan {
         for index in self.conns.len()..(self.ready + MAX_DIALLING).min(self.spec.connections + 1) {
             let endpoint = self.endpoints[index % self.endpoints.len()];
             let (addr, dial) = (self.spec.addr, self.dial.clone());
-            let name = &crate::remote::server_name_at(&self.spec.server_name, addr);
+            let name = &self.spec.server_name.at(addr);
             let id = self.pump.connect(endpoint, addr, name, dial, now)?;
             self.conns.push(id);
         }

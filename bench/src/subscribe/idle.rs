@@ -18,7 +18,7 @@ const SCHEMA: &str = "felix-bench-idle/1";
 
 /// The results of a run with `--idle-connections`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct IdleReport {
+pub(crate) struct IdleReport {
     pub schema: String,
     pub connections: u64,
     /// Authenticated QUIC streams of each connection.
@@ -93,7 +93,7 @@ pub(super) fn measure(
 
 impl IdleReport {
     /// Formats the report as text.
-    pub fn render(&self) -> String {
+    pub(crate) fn render(&self) -> String {
         let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
         let mut out = format!(
             "idle     {} connections of {} streams: {:.1} KiB each ({:.0} MiB from {:.0}), {:.0} made a second\n",

@@ -11,11 +11,9 @@ mod probe;
 mod report;
 mod spec;
 
-pub use args::SubscribeArgs;
-pub use check::FanoutVerify;
-pub use idle::IdleReport;
-pub use probe::run_fanout;
-pub use report::SubscribeReport;
+pub(crate) use args::SubscribeArgs;
+pub(crate) use probe::run_fanout;
+pub(crate) use report::SubscribeReport;
 
 use std::io::Write;
 use std::path::Path;
@@ -33,12 +31,15 @@ use crate::forward::{
 };
 use crate::interrupt;
 use crate::remote::{Remote, RemoteArgs};
-use crate::report::{BrokerFacts, Described, describe_host, ended_early};
+use crate::report::{BrokerFacts, WithCluster, describe_host, ended_early};
 use crate::run_args::failed;
 use fan::round;
 use spec::{FanReport, FanSpec};
 
-pub fn run_subscribe(args: &SubscribeArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+pub(crate) fn run_subscribe(
+    args: &SubscribeArgs,
+    out: &mut dyn Write,
+) -> Result<Exit, CommandError> {
     args.check()?;
     let cores = usize::from(args.cores_per_broker);
     let plan = plan_cpus(&usable_cpus(), 1, cores);
@@ -83,12 +84,13 @@ pub(crate) fn run_subscribe_on(
     report.workload.cores_per_broker = remote.cores_per_broker();
     report.workload.broker_flags.clear();
     report.workload.duration_s = rounds.broker[0].seconds;
-    let report = Described {
-        warnings,
-        ..remote.describe(report, &["result.broker_cpu_us_per_delivery"])
+    let report = WithCluster {
+        report,
+        cluster: remote.facts(),
+        caveats: remote.caveats(&["result.broker_cpu_us_per_delivery"], warnings),
     };
     match finish(args, &report, out)? {
-        Exit::Done if !report.warnings.is_empty() => Ok(Exit::Failed),
+        Exit::Done if !report.caveats.warnings.is_empty() => Ok(Exit::Failed),
         exit => Ok(exit),
     }
 }
@@ -105,7 +107,7 @@ fn add_round(rounds: &mut Vec<FanReport>, spec: &FanSpec) -> Result<()> {
 
 fn finish(
     args: &SubscribeArgs,
-    run: &Described<SubscribeReport>,
+    run: &WithCluster<SubscribeReport>,
     out: &mut dyn Write,
 ) -> Result<Exit, CommandError> {
     let text = run.render(SubscribeReport::render);
@@ -181,7 +183,11 @@ struct FanRounds {
     path: Vec<PathSample>,
 }
 
-fn measure(args: &SubscribeArgs, plan: &CpuPlan, dir: &Path) -> Result<Described<SubscribeReport>> {
+fn measure(
+    args: &SubscribeArgs,
+    plan: &CpuPlan,
+    dir: &Path,
+) -> Result<WithCluster<SubscribeReport>> {
     let mut broker = Broker::start(args, plan, dir, &[])?;
     let spin_us = broker_spin_us(&args.serve.serve_flags);
     let probes = match args.no_probe {
@@ -214,7 +220,7 @@ fn measure(args: &SubscribeArgs, plan: &CpuPlan, dir: &Path) -> Result<Described
     drop(probes);
     let facts = BrokerFacts::of_all(&broker.cluster)?;
     stop_cleanly(&mut broker.cluster)?;
-    Ok(Described::new(
+    Ok(WithCluster::new(
         report::make(args, &rounds, describe_host(dir, plan)),
         facts,
     ))

@@ -29,7 +29,7 @@ pub(super) const SUBSCRIBER: u8 = b'S';
 const PROBE_ID: &str = "fanout-probe";
 
 /// Runs the fan-out probe's server until the process is killed.
-pub fn run_fanout(args: ListenerArgs) -> Result<()> {
+pub(crate) fn run_fanout(args: ListenerArgs) -> Result<()> {
     rt::spawn_core(args.core(PROBE_ID), move || async move {
         let (pump, addr) = net::listen(args.listen, args.listener()?)?;
         net::announce(&args.ready, addr)?;

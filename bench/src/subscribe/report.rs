@@ -18,7 +18,7 @@ const HOPS: u32 = 2;
 
 /// The parameters and results of one run of `subscribe`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct SubscribeReport {
+pub(crate) struct SubscribeReport {
     pub schema: String,
     pub workload: FanoutWorkload,
     pub result: FanoutResult,
@@ -30,7 +30,7 @@ pub struct SubscribeReport {
 
 /// The parameters of the run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct FanoutWorkload {
+pub(crate) struct FanoutWorkload {
     pub subscribers: u64,
     pub payload_bytes: u64,
     pub batch: u64,
@@ -43,7 +43,7 @@ pub struct FanoutWorkload {
 
 /// The results of a run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct FanoutResult {
+pub(crate) struct FanoutResult {
     /// Records received a second, summed over the subscribers; the median of the rounds.
     pub deliveries_per_s: f64,
     pub deliveries_per_s_spread: Spread,
@@ -60,7 +60,7 @@ pub struct FanoutResult {
 
 /// The baselines without a broker, measured in the same run. Null with `--no-probe`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct FanoutLimits {
+pub(crate) struct FanoutLimits {
     /// The delivery rate divided by the fan-out probe's: the median over the rounds.
     pub ratio: Option<f64>,
     pub ratio_spread: Option<Spread>,
@@ -74,7 +74,7 @@ pub struct FanoutLimits {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct FanoutRound {
+pub(crate) struct FanoutRound {
     pub deliveries_per_s: f64,
     pub latency_us: LatencySummary,
     /// The fan-out probe's rates before and after this round.
@@ -165,7 +165,7 @@ fn limits(all: &FanRounds, rounds: &[FanoutRound]) -> FanoutLimits {
 
 impl SubscribeReport {
     /// Formats the report as text.
-    pub fn render(&self) -> String {
+    pub(crate) fn render(&self) -> String {
         let (w, r, l, v) = (&self.workload, &self.result, &self.limits, &self.verify);
         let mut out = format!(
             "fan-out  {} subscribers, {} x {} bytes, {} in flight: {} deliveries/s, {:.1} MB/s ({} to {})\n",

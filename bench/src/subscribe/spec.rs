@@ -8,6 +8,7 @@ use super::check::FanoutVerify;
 use super::idle::IdleReport;
 use crate::client::Protocol;
 use crate::meter::Latency;
+use crate::remote::ServerName;
 
 #[derive(Clone)]
 pub(super) struct FanSpec {
@@ -16,7 +17,7 @@ pub(super) struct FanSpec {
     /// The server's address.
     pub addr: SocketAddr,
     /// The name in the server's certificate.
-    pub server_name: String,
+    pub server_name: ServerName,
     /// Whether clients other than this tool may also publish to the stream.
     pub is_shared: bool,
     /// The TLS configuration, with the trusted CA.

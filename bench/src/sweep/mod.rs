@@ -16,7 +16,7 @@ use felix_uring_cli::{CommandError, Exit};
 
 use crate::chart;
 use crate::cpu::usable_cpus;
-use crate::forward::{Ack, ForwardArgs, Launch, Placement, measure};
+use crate::forward::{Ack, ForwardArgs, Placement, measure};
 use crate::remote::RemoteArgs;
 use crate::report::{Workload, count, describe_host, several};
 use crate::run_args::{OutputArgs, ServeArgs, failed};
@@ -197,7 +197,6 @@ struct Sweep {
     /// Why there are no more.
     range_end: String,
     load: ForwardArgs,
-    launch: Launch,
     rounds: u32,
     /// More batches in flight were tried, and gained too little.
     is_wide_enough: bool,
@@ -229,19 +228,15 @@ impl Sweep {
                 "{next} cores a broker would leave the load too little of the {cpus} CPUs; --cores tries others"
             )
         };
-        let load = args.load(most)?;
+        let mut load = args.load(most)?;
         load.check()?;
-        let load_cores = args
+        load.load_cores = args
             .load_cores
             .or(Some(cpus.saturating_sub(most * brokers).clamp(1, most)));
         Ok(Self {
             cores,
             range_end,
             load,
-            launch: Launch {
-                load_cores,
-                ..Launch::default()
-            },
             rounds: args.rounds,
             is_wide_enough: false,
         })
@@ -258,7 +253,7 @@ impl Sweep {
     /// This sweep with subscribers that read in a run's second round what its first has written.
     fn with_readers(&self, readers: u32) -> Self {
         let mut sweep = self.clone();
-        (sweep.launch.replay, sweep.launch.readers) = (true, Some(readers));
+        (sweep.load.replay, sweep.load.readers) = (true, Some(readers));
         (sweep.load.rounds, sweep.load.shards) = (3, self.load.shards.max(readers));
         // A short run would otherwise be read from memory.
         sweep.suggest("--recent-bytes", "4MiB");
@@ -268,7 +263,7 @@ impl Sweep {
     /// Interleaves the runs of the configurations, so that a change in the host's speed affects all alike.
     fn measure(&self, configs: impl Iterator<Item = Config>) -> Result<Vec<Point>, CommandError> {
         let mut runs: Vec<_> = configs.map(|config| (config, Vec::new())).collect();
-        let beside = if self.launch.replay {
+        let beside = if self.load.replay {
             ", beside lagging readers"
         } else {
             ""
@@ -282,12 +277,12 @@ impl Sweep {
                     ..self.load.clone()
                 };
                 load.output.work_dir(1)?.sync().map_err(failed)?;
-                let run = measure(&load, &self.launch)?;
+                let run = measure(&load)?;
                 eprintln!(
                     "round {round}, {}, {} offered{beside}: {} records/s",
                     config.flags(),
                     config.offered_per_s.map_or("all".into(), count),
-                    count(point::middle(&run.report).records_per_s)
+                    count(point::middle(&run).records_per_s)
                 );
                 runs.push(run);
             }
@@ -384,12 +379,12 @@ pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, C
                 in_flight,
                 ..sweep.load.clone()
             };
-            measure(&load, &sweep.launch).map(Into::into)
+            measure(&load).map(Into::into)
         })?;
         sweep.load.in_flight = window.in_flight;
         sweep.is_wide_enough = window.is_wide_enough;
     }
-    let plan = Placement::new(&sweep.load, &sweep.launch, &usable_cpus()).plan;
+    let plan = Placement::new(&sweep.load, &usable_cpus()).plan;
     let host = describe_host(args.output.work_dir(1)?.path(), &plan);
     let saturated = sweep.measure(sweep.cores.iter().flat_map(|&cores| {
         args.queue_depths.iter().map(move |&queue_depth| Config {

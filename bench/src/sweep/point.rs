@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::forward::Bottleneck;
 use crate::meter::Spread;
-use crate::report::{Described, Round, RunReport, count, micros};
+use crate::report::{Round, RunReport, count, micros};
 
 /// A throughput counts as reaching a target at this fraction of it. The target is the offered rate, or the highest
 /// throughput of all configurations.
@@ -61,9 +61,9 @@ pub(crate) struct Point {
 }
 
 impl Point {
-    pub(crate) fn new(config: Config, runs: &[Described<RunReport>]) -> Self {
-        let spread = |of: fn(&RunReport) -> f64| Spread::of(runs.iter().map(|it| of(&it.report)));
-        let placement = &runs[0].report.host.placement;
+    pub(crate) fn new(config: Config, runs: &[RunReport]) -> Self {
+        let spread = |of: fn(&RunReport) -> f64| Spread::of(runs.iter().map(of));
+        let placement = &runs[0].host.placement;
         let (brokers, load) = placement.split_at(placement.len() - 1);
         let (brokers, load) = (brokers.concat(), &load[0]);
         let replays = runs

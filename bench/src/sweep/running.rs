@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::point::{Config, HEADINGS, Point};
 use super::{SweepArgs, shape, window};
 use crate::chart::{self, Line, Lines};
-use crate::forward::{ForwardArgs, Launch, Running, Verify};
+use crate::forward::{ForwardArgs, Running, Verify};
 use crate::interrupt;
-use crate::report::{Described, Host, RunReport, count, micros};
+use crate::report::{Host, RunReport, WithCluster, count, micros};
 use crate::verify::VerifyCounts;
 
 pub(crate) const RATE_SCHEMA: &str = "felix-bench-sweep-rate/1";
@@ -169,16 +169,16 @@ struct Search<'a> {
     cluster: Running,
     /// More batches in flight were tried, and gained too little.
     is_wide_enough: bool,
-    found: Described<RateReport>,
+    found: WithCluster<RateReport>,
 }
 
 impl Search<'_> {
     /// One run, whose records count towards the verification. The error says why the search cannot go on.
-    fn run_once(&mut self, rate: Option<f64>) -> Result<Described<RunReport>, CommandError> {
+    fn run_once(&mut self, rate: Option<f64>) -> Result<RunReport, CommandError> {
         let run = self.cluster.run(rate)?;
         self.absorb(&run);
         interrupt::check()?;
-        if !run.report.verify.is_clean() {
+        if !run.verify.is_clean() {
             return Err(CommandError::failed("records were lost or damaged"));
         }
         Ok(run)
@@ -192,12 +192,12 @@ impl Search<'_> {
             eprintln!(
                 "round {round}, {} offered: {} records/s, p99 {}",
                 rate.map_or("all".into(), count),
-                count(run.report.result.records_per_s),
-                micros(run.report.result.latency_us.p99)
+                count(run.result.records_per_s),
+                micros(run.result.latency_us.p99)
             );
             runs.push(run);
         }
-        let cores = runs[0].report.workload.cores_per_broker;
+        let cores = runs[0].workload.cores_per_broker;
         let depths = self.found.cluster.iter().map(|broker| broker.queue_depth);
         let depth = depths.reduce(|a, b| a.filter(|_| a == b)).flatten();
         let config = Config {
@@ -212,14 +212,18 @@ impl Search<'_> {
         Ok(point)
     }
 
-    fn absorb(&mut self, run: &Described<RunReport>) {
+    fn absorb(&mut self, run: &RunReport) {
         let found = &mut self.found;
-        found.report.shape = shape(&run.report.workload);
-        found.report.host = run.report.host.clone();
-        found.report.verify.absorb(run.report.verify.clone());
+        found.report.shape = shape(&run.workload);
+        found.report.host = run.host.clone();
+        found.report.verify.absorb(run.verify.clone());
         found.cluster.clone_from(&run.cluster);
-        if let Some(more) = &run.unverified {
-            found.unverified.get_or_insert_default().absorb(more);
+        if let Some(more) = &run.caveats.unverified {
+            found
+                .caveats
+                .unverified
+                .get_or_insert_default()
+                .absorb(more);
         }
     }
 
@@ -264,28 +268,17 @@ impl Search<'_> {
 }
 
 fn connect(args: &SweepArgs) -> Result<Running, CommandError> {
-    let remote = args.remote.clone();
     let load = ForwardArgs {
-        addr: remote.addr.first().copied(),
-        ca: remote.ca,
-        token: remote.token,
-        admin: remote.admin,
-        tenant: remote.tenant,
-        namespace: remote.namespace,
-        stream: remote.stream,
-        server_name: remote.server_name,
+        remote: args.remote.clone(),
         verify: args.no_verify.then_some(Verify::None),
-        ..args.load(1)?
-    };
-    load.check()?;
-    let launch = Launch {
         load_cores: args.load_cores,
         reaches_every_core: args.connections.is_none(),
         token_file: args.token_file.clone(),
         connection_tokens: args.connection_tokens.clone(),
-        ..Launch::default()
+        ..args.load(1)?
     };
-    Running::connect(&load, &remote.addr[1..], &launch)
+    load.check()?;
+    Running::connect(&load)
 }
 
 pub(super) fn run(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
@@ -298,7 +291,7 @@ pub(super) fn run(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, Command
         args,
         cluster: connect(args)?,
         is_wide_enough: false,
-        found: Described::new(report, Vec::new()),
+        found: WithCluster::new(report, Vec::new()),
     };
     let ended = search.run();
     let mut found = search.found;
@@ -307,6 +300,7 @@ pub(super) fn run(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, Command
         Err(error) if found.report.shape.is_empty() => return Err(error),
         Err(error) => {
             found
+                .caveats
                 .warnings
                 .push(format!("the search ended early: {}", error.message));
             false
@@ -322,7 +316,8 @@ pub(super) fn run(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, Command
         .output
         .finish(out, &text, &found, found.report.verify.is_clean())?;
     drawn.transpose()?;
-    let is_answered = is_complete && found.report.held_per_s.is_some() && !found.has_unverified();
+    let is_answered =
+        is_complete && found.report.held_per_s.is_some() && !found.caveats.has_unverified();
     Ok(match exit {
         Exit::Done if !is_answered => Exit::Failed,
         exit => exit,

@@ -3,7 +3,7 @@
 use felix_uring_cli::CommandError;
 
 use crate::forward::Bottleneck;
-use crate::report::{Described, RunReport, count};
+use crate::report::{RunReport, count};
 
 /// A wider window is kept only if it raises the rate by this factor, since it also raises the latency.
 const LEAST_GAIN: f64 = 1.15;
@@ -19,11 +19,11 @@ pub(super) struct Trial {
     is_served: bool,
 }
 
-impl From<Described<RunReport>> for Trial {
-    fn from(run: Described<RunReport>) -> Self {
+impl From<RunReport> for Trial {
+    fn from(run: RunReport) -> Self {
         let bottleneck = run.bottleneck.as_ref();
         Self {
-            records_per_s: run.report.result.records_per_s,
+            records_per_s: run.result.records_per_s,
             limit: bottleneck
                 .filter(|found| !found.may_yield_to_more_in_flight())
                 .map(Bottleneck::verdict),

@@ -18,7 +18,7 @@ use tokio::task::spawn_local;
 use super::kinds::{Data, Kind, json_frame};
 use crate::cache::session::{CachePlan, connect, connect_with};
 use crate::cpu::CpuShare;
-use crate::quic::tokio_side::block_on;
+use crate::transport::tokio_side::block_on;
 
 pub(super) const CONNECTIONS: usize = 4;
 const STREAMS: usize = 16;

@@ -25,7 +25,7 @@ use crate::report::{Row, write_json};
     felix-bench quic --rounds 5 --duration 3s --json quic.json\n\n\
     A ratio compares our driver with the other in the same round; the median over the rounds is\n\
     given with its smallest and largest. CPU is that of both ends.")]
-pub struct QuicArgs {
+pub(crate) struct QuicArgs {
     /// Length of each measurement
     #[arg(long, default_value = "2s", value_parser = crate::units::parse_duration)]
     pub duration: Duration,
@@ -80,7 +80,7 @@ const SHAPES: [(&str, Shape); 4] = [
 ];
 
 /// Runs the measurements and prints them.
-pub fn run_quic(args: &QuicArgs, out: &mut dyn Write) -> Result<()> {
+pub(crate) fn run_quic(args: &QuicArgs, out: &mut dyn Write) -> Result<()> {
     let dir = WorkDir::anywhere()?;
     let cpus = usable_cpus();
     let client_cpu = cpus.first().copied().unwrap_or(0);

@@ -9,14 +9,14 @@ use felix_uring_server::quic::{TransportSettings, bind_udp};
 
 use super::server::{ServerProcess, Side};
 use crate::cpu::on_executor;
-use crate::quic::tokio_side;
+use crate::transport::tokio_side;
 
 /// The unmeasured time at the start of a bulk transfer.
 const BULK_WARM_UP: Duration = Duration::from_millis(500);
 
 /// The traffic pattern of a measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shape {
+pub(crate) enum Shape {
     /// Send on one QUIC stream as fast as possible.
     Bulk,
     /// Messages that the server echoes.
@@ -31,7 +31,7 @@ pub enum Shape {
 }
 
 /// Runs one measurement against `server`, on a new thread that is pinned to `cpu`.
-pub fn measure(
+pub(crate) fn measure(
     side: Side,
     server: &ServerProcess,
     cpu: usize,

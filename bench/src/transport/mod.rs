@@ -2,9 +2,10 @@
 
 mod command;
 mod measure;
-pub(crate) mod probe;
+mod probe;
 mod server;
+pub(crate) mod tokio_side;
 
-pub use command::{QuicArgs, run_quic};
-pub use measure::{Shape, measure};
-pub use server::{ServerArgs, ServerProcess, Side, run_server};
+pub(crate) use command::{QuicArgs, run_quic};
+pub(crate) use measure::{Shape, measure};
+pub(crate) use server::{ServerArgs, ServerProcess, Side, run_server};

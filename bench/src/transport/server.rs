@@ -14,16 +14,16 @@ use felix_uring_server::quic::{TransportSettings, UdpIo};
 use serde::{Deserialize, Serialize};
 
 use crate::cpu::on_executor;
-use crate::quic::tokio_side;
 use crate::relay::net::{announce, bind};
 use crate::relay::start_server;
+use crate::transport::tokio_side;
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The QUIC driver under measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Side {
+pub(crate) enum Side {
     /// The broker's own QUIC driver.
     Felix,
     /// tokio with quinn.
@@ -32,7 +32,7 @@ pub enum Side {
 
 impl Side {
     /// The driver's name, as `--side` takes it.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Felix => "felix",
             Self::Tokio => "tokio",
@@ -42,7 +42,7 @@ impl Side {
 
 /// Flags of the hidden subcommand that runs the server.
 #[derive(Debug, Clone, Args)]
-pub struct ServerArgs {
+pub(crate) struct ServerArgs {
     /// Which driver
     #[arg(long)]
     pub side: Side,
@@ -59,7 +59,7 @@ pub struct ServerArgs {
 
 /// The server's statistics of one connection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct ServedConnection {
+pub(crate) struct ServedConnection {
     /// Payload bytes received.
     pub bytes: u64,
     /// CPU seconds that the server process used while the connection was open.
@@ -71,7 +71,7 @@ pub struct ServedConnection {
 }
 
 /// Serves until the process is killed. Prints a `ServedConnection` as a JSON line whenever a connection ends.
-pub fn run_server(args: ServerArgs) -> Result<()> {
+pub(crate) fn run_server(args: ServerArgs) -> Result<()> {
     static NEVER: AtomicBool = AtomicBool::new(false);
     let identity = ProbeIdentity::generate()?;
     let socket = bind((Ipv4Addr::LOCALHOST, 0).into())?;
@@ -103,7 +103,7 @@ fn print_report(report: ProbeReport) {
 }
 
 /// A running server process; ends when dropped.
-pub struct ServerProcess {
+pub(crate) struct ServerProcess {
     child: ChildProcess,
     /// Where it listens.
     pub addr: SocketAddr,
@@ -115,7 +115,7 @@ pub struct ServerProcess {
 
 impl ServerProcess {
     /// Starts a server, with its files under `dir`.
-    pub fn start(dir: &Path, side: Side, cpu: usize, spin_us: u64) -> Result<Self> {
+    pub(crate) fn start(dir: &Path, side: Side, cpu: usize, spin_us: u64) -> Result<Self> {
         let home = dir.join(format!("quic-{}", side.name()));
         std::fs::create_dir_all(&home)?;
         let args = vec![
@@ -138,7 +138,7 @@ impl ServerProcess {
     }
 
     /// Waits for the statistics of the connection that ended last.
-    pub fn last_connection(&mut self) -> Result<ServedConnection> {
+    pub(crate) fn last_connection(&mut self) -> Result<ServedConnection> {
         let deadline = Instant::now() + REPORT_TIMEOUT;
         loop {
             let text = std::fs::read_to_string(&self.log)?;
@@ -157,13 +157,8 @@ impl ServerProcess {
         }
     }
 
-    #[deprecated(since = "0.2.0", note = "renamed to `discard_reports`")]
-    pub fn skip_told(&mut self) -> Result<()> {
-        self.discard_reports()
-    }
-
     /// Discards the statistics of all connections so far.
-    pub fn discard_reports(&mut self) -> Result<()> {
+    pub(crate) fn discard_reports(&mut self) -> Result<()> {
         let text = std::fs::read_to_string(&self.log)?;
         self.lines_seen = text.lines().filter(|l| l.starts_with('{')).count();
         Ok(())

@@ -18,7 +18,7 @@ const MAX_FINDINGS: usize = 8;
 
 /// The result of comparing the records in a log with the outcomes of their publishes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VerifyCounts {
+pub(crate) struct VerifyCounts {
     /// Records of the run that were read back.
     pub checked: u64,
     /// Records that were acknowledged but are not in the log.
@@ -48,7 +48,7 @@ pub struct VerifyCounts {
 
 impl VerifyCounts {
     /// Whether nothing is wrong.
-    pub fn is_clean(&self) -> bool {
+    pub(crate) fn is_clean(&self) -> bool {
         self.missing
             + self.duplicated
             + self.reordered
@@ -59,7 +59,7 @@ impl VerifyCounts {
     }
 
     /// Adds the counts of another shard.
-    pub fn absorb(&mut self, other: VerifyCounts) {
+    pub(crate) fn absorb(&mut self, other: VerifyCounts) {
         self.checked += other.checked;
         self.missing += other.missing;
         self.duplicated += other.duplicated;
@@ -118,7 +118,7 @@ impl Seen {
 }
 
 /// Checks one shard, record by record in the order of its log.
-pub struct ShardCheck<L> {
+pub(crate) struct ShardCheck<L> {
     ledger: L,
     shard: u32,
     /// Whether other clients also write to the stream. If so, an unparsable record counts as `foreign`, not `corrupt`.
@@ -130,7 +130,7 @@ pub struct ShardCheck<L> {
 
 impl<L: Borrow<Ledger>> ShardCheck<L> {
     /// Starts comparing the log of `shard` with `ledger`. Set `shared` if other clients also write to the stream.
-    pub fn new(ledger: L, shard: u32, shared: bool) -> Self {
+    pub(crate) fn new(ledger: L, shard: u32, shared: bool) -> Self {
         Self {
             ledger,
             shard,
@@ -142,7 +142,7 @@ impl<L: Borrow<Ledger>> ShardCheck<L> {
     }
 
     /// Checks the next record of the log.
-    pub fn on_record(&mut self, offset: u64, payload: &[u8]) {
+    pub(crate) fn on_record(&mut self, offset: u64, payload: &[u8]) {
         let shard = self.shard;
         let ledger: &Ledger = self.ledger.borrow();
         let id = match parse_record(payload) {
@@ -188,7 +188,7 @@ impl<L: Borrow<Ledger>> ShardCheck<L> {
 
     /// Call this after the log's last record: it counts the acknowledged records that were not seen, and returns the
     /// result.
-    pub fn finish(mut self) -> VerifyCounts {
+    pub(crate) fn finish(mut self) -> VerifyCounts {
         let none = RangeSet::default();
         let ledger: &Ledger = self.ledger.borrow();
         for (writer, outcomes) in ledger.writers_of(self.shard) {

@@ -13,7 +13,7 @@ use super::ranges::RangeSet;
 
 /// Which of one writer's records for one shard were sent, acknowledged and refused.
 #[derive(Debug, Clone, Default)]
-pub struct WriterLedger {
+pub(crate) struct WriterLedger {
     /// All sequences below this one were sent.
     pub sent_to: u64,
     /// Sequences that were acknowledged.
@@ -28,7 +28,7 @@ pub(crate) struct EntryId(u32);
 
 /// A summary of one shard's acknowledgements.
 #[derive(Debug, Clone, Default)]
-pub struct ShardLedger {
+pub(crate) struct ShardLedger {
     /// The lowest acknowledged offset.
     pub first_offset: Option<u64>,
     /// The offset after the highest acknowledged one.
@@ -53,7 +53,7 @@ pub(crate) struct Checkpoint {
 /// All publish outcomes of a run. Consecutive sequence numbers with the same outcome are stored as one range, so memory
 /// does not grow with every record.
 #[derive(Debug, Clone)]
-pub struct Ledger {
+pub(crate) struct Ledger {
     run: u64,
     batch: u32,
     shards: Vec<ShardLedger>,
@@ -66,7 +66,7 @@ pub struct Ledger {
 
 impl Ledger {
     /// An empty ledger of a run with batches of `batch` records.
-    pub fn new(run: u64, batch: u32, shards: u32) -> Self {
+    pub(crate) fn new(run: u64, batch: u32, shards: u32) -> Self {
         Self {
             run,
             batch,
@@ -78,29 +78,29 @@ impl Ledger {
     }
 
     /// The id of the load run, which each of its records contains.
-    pub fn run(&self) -> u64 {
+    pub(crate) fn run(&self) -> u64 {
         self.run
     }
 
     /// Records in a batch.
-    pub fn batch(&self) -> u32 {
+    pub(crate) fn batch(&self) -> u32 {
         self.batch
     }
 
     /// The summary of each shard's acknowledgements.
-    pub fn shards(&self) -> &[ShardLedger] {
+    pub(crate) fn shards(&self) -> &[ShardLedger] {
         &self.shards
     }
 
     /// Writers with records in a shard, and their outcomes.
-    pub fn writers_of(&self, shard: u32) -> impl Iterator<Item = (u32, &WriterLedger)> + '_ {
+    pub(crate) fn writers_of(&self, shard: u32) -> impl Iterator<Item = (u32, &WriterLedger)> + '_ {
         self.keys
             .range((shard, 0)..=(shard, u32::MAX))
             .map(|key @ (_, writer)| (*writer, self.entry(self.writers[key])))
     }
 
     /// The outcomes of one writer in one shard.
-    pub fn writer(&self, shard: u32, writer: u32) -> Option<&WriterLedger> {
+    pub(crate) fn writer(&self, shard: u32, writer: u32) -> Option<&WriterLedger> {
         self.writers.get(&(shard, writer)).map(|id| self.entry(*id))
     }
 
@@ -133,19 +133,21 @@ impl Ledger {
     }
 
     /// Records that the batch that starts at sequence number `first` was sent.
-    pub fn on_sent(&mut self, writer: u32, shard: u32, first: u64) {
+    #[cfg(test)]
+    pub(crate) fn on_sent(&mut self, writer: u32, shard: u32, first: u64) {
         let end = first + u64::from(self.batch);
         let entry = self.writer_mut(shard, writer);
         entry.sent_to = entry.sent_to.max(end);
     }
 
     /// Records that a batch was acknowledged.
-    pub fn on_acked(&mut self, writer: u32, shard: u32, first: u64, offset: Option<u64>) {
+    #[cfg(test)]
+    pub(crate) fn on_acked(&mut self, writer: u32, shard: u32, first: u64, offset: Option<u64>) {
         let id = self.entry_id(shard, writer);
         self.on_entry_acked(id, writer, shard, first, offset);
     }
 
-    /// [`Self::on_acked`] for a caller that has kept the `id` of this writer and shard.
+    /// Records that a batch was acknowledged. `id` is the entry of this writer and shard.
     pub(crate) fn on_entry_acked(
         &mut self,
         id: EntryId,
@@ -171,13 +173,14 @@ impl Ledger {
     }
 
     /// Records that a batch was refused, with the guarantee that nothing was written.
-    pub fn on_refused(&mut self, writer: u32, shard: u32, first: u64) {
+    pub(crate) fn on_refused(&mut self, writer: u32, shard: u32, first: u64) {
         let end = first + u64::from(self.batch);
         self.writer_mut(shard, writer).refused.insert(first, end);
     }
 
     /// The number of records that were sent, but neither acknowledged nor refused.
-    pub fn unknown_records(&self) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn unknown_records(&self) -> u64 {
         self.entries
             .iter()
             .map(|w| w.sent_to - w.acked.len() - w.refused.len())
@@ -185,7 +188,7 @@ impl Ledger {
     }
 
     /// The number of acknowledged records in all shards.
-    pub fn acked_records(&self) -> u64 {
+    pub(crate) fn acked_records(&self) -> u64 {
         self.shards.iter().map(|s| s.acked_records).sum()
     }
 
@@ -219,7 +222,7 @@ impl Ledger {
     }
 
     /// Merges in the ledger of another part of the same run. The two ledgers must have no writer id in common.
-    pub fn absorb(&mut self, mut other: Ledger) {
+    pub(crate) fn absorb(&mut self, mut other: Ledger) {
         for (mine, theirs) in self.shards.iter_mut().zip(other.shards) {
             mine.first_offset = match (mine.first_offset, theirs.first_offset) {
                 (Some(a), Some(b)) => Some(a.min(b)),

@@ -9,9 +9,9 @@ mod live;
 mod ranges;
 mod unverified;
 
-pub use check::{ShardCheck, VerifyCounts};
+pub(crate) use check::{ShardCheck, VerifyCounts};
+pub(crate) use ledger::Ledger;
 pub(crate) use ledger::{Checkpoint, EntryId};
-pub use ledger::{Ledger, ShardLedger, WriterLedger};
 pub(crate) use live::LiveCheck;
-pub use ranges::RangeSet;
+pub(crate) use ranges::RangeSet;
 pub(crate) use unverified::Unverified;

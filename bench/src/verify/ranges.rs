@@ -4,7 +4,7 @@ use storage_uring::offsets::Offsets;
 
 /// Ranges that neither touch nor overlap. Memory grows with the gaps, not with the numbers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RangeSet {
+pub(crate) struct RangeSet {
     /// The end of the range that starts at 0. Numbers mostly come in order, and then only this is touched.
     prefix_end: u64,
     /// The other ranges.
@@ -13,7 +13,7 @@ pub struct RangeSet {
 
 impl RangeSet {
     /// Adds `start..end`, merging it with the ranges that it touches or overlaps.
-    pub fn insert(&mut self, start: u64, end: u64) {
+    pub(crate) fn insert(&mut self, start: u64, end: u64) {
         if start > self.prefix_end {
             return self.rest.insert(start..end);
         }
@@ -25,22 +25,17 @@ impl RangeSet {
     }
 
     /// Whether `n` is in the set.
-    pub fn contains(&self, n: u64) -> bool {
+    pub(crate) fn contains(&self, n: u64) -> bool {
         n < self.prefix_end || self.rest.contains(n)
     }
 
     /// How many numbers the set contains.
-    pub fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.prefix_end + self.rest.count()
     }
 
-    /// Whether the set is empty.
-    pub fn is_empty(&self) -> bool {
-        self.prefix_end == 0 && self.rest.is_empty()
-    }
-
     /// The ranges, ascending.
-    pub fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         let prefix = (self.prefix_end > 0).then_some(0..self.prefix_end);
         prefix
             .into_iter()
@@ -49,7 +44,7 @@ impl RangeSet {
     }
 
     /// How many numbers of this set are not in `other`.
-    pub fn missing_from(&self, other: &RangeSet) -> u64 {
+    pub(crate) fn missing_from(&self, other: &RangeSet) -> u64 {
         let in_other = |(start, end): (u64, u64)| {
             end.min(other.prefix_end).saturating_sub(start) + other.rest.count_within(start..end)
         };
@@ -76,7 +71,6 @@ mod tests {
                     }
                     assert!(set.iter().map(|(start, end)| start..end).eq(plain.iter()));
                     assert!((0..8).all(|n| set.contains(n) == plain.contains(n)));
-                    assert_eq!(set.is_empty(), plain.is_empty());
                     let common = plain.intersection(&before.1).count();
                     assert_eq!(set.missing_from(&before.0), plain.count() - common);
                     before = (set, plain);

@@ -71,8 +71,15 @@ impl Load {
     }
 }
 
+/// Sums a metric over all its labels.
 fn metric(cluster: &Cluster, node: usize, name: &str) -> f64 {
-    felix_bench::forward::metric(&cluster.node(node).metrics().unwrap(), name)
+    let text = cluster.node(node).metrics().unwrap();
+    let samples = text
+        .lines()
+        .filter(|line| line.split(['{', ' ']).next() == Some(name));
+    samples
+        .filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
+        .sum()
 }
 
 #[test]

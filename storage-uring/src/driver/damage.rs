@@ -176,7 +176,7 @@ impl Storage {
     }
 
     /// Queues copies of a log's durable records from an offset on, which replace those. The other arguments and the
-    /// completion are those of [`Self::append_labelled`].
+    /// completion are those of [`Self::append`].
     pub fn patch<'a, I>(
         &self,
         at: (LogRef, u64),

@@ -439,7 +439,7 @@ impl Storage {
     }
 
     /// The number of durable commit groups and their bytes; cheaper than calling `stats`.
-    pub(crate) fn committed(&self) -> (u64, u64) {
+    pub fn committed(&self) -> (u64, u64) {
         let core = self.shared.core.borrow();
         let stats = core.machine.stats();
         (stats.commits, stats.committed_bytes)

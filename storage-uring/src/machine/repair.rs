@@ -210,7 +210,7 @@ impl CommitMachine {
     }
 
     /// Queues copies of the durable records from offset `first` on, which replace those. The other arguments and the
-    /// completion are those of [`Self::append_labelled`].
+    /// completion are those of [`Self::append`].
     pub fn patch<'a, I>(
         &mut self,
         at: (LogRef, u64),

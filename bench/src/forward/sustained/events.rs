@@ -17,8 +17,8 @@ use crate::client::{
 use crate::cpu::CpuPlan;
 use crate::forward::{Destination, ForwardArgs};
 use crate::place::random_u64;
-use crate::quic::tokio_side::block_on;
 use crate::schedule::Pace;
+use crate::transport::tokio_side::block_on;
 
 /// A leader's gauges can be a second old.
 const GAUGE_AGE_S: f64 = 1.5;

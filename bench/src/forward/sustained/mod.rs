@@ -9,7 +9,7 @@ mod report;
 mod scene;
 
 pub(crate) use report::{Point, Sustained};
-pub(crate) use scene::Scene;
+pub(super) use scene::parse_limit;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -82,19 +82,19 @@ pub(super) struct Monitor<'a> {
 
 impl<'a> Monitor<'a> {
     pub(super) fn new(args: &'a ForwardArgs, placed: &'a Placement, run: u64) -> Self {
-        let (scene, total) = (&placed.scene, args.duration * args.rounds);
-        let away = scene.absentee(args).zip(scene.follower_away);
-        let behind = scene.subscriber_behind;
+        let total = args.duration * args.rounds;
+        let away = args.absentee().zip(args.follower_away);
+        let behind = args.subscriber_behind;
         Self {
             args,
             placed,
             records: Records {
                 run,
                 batch: args.batch,
-                tap: Arc::new(Tap::with_intervals(scene.shards(args))),
+                tap: Arc::new(Tap::with_intervals(args.stream_shards())),
                 subscriber_cpus: placed.subscribers.clone(),
             },
-            limits: scene.limits(args),
+            limits: args.retention_limits(),
             verifier: None,
             late: behind.map(|behind| LateSubscriber::new(behind, total)),
             away: away.map(|(node, away)| AwayFollower::new(node, away, total)),
@@ -118,7 +118,7 @@ impl<'a> Monitor<'a> {
             let (source, all) = self.records.subscriptions(destination, all)?;
             self.verifier = Some(Consumer::start_verifier(source, all)?);
         }
-        if let Some(rate) = self.placed.scene.cache_rate {
+        if let Some(rate) = self.args.cache_rate {
             let cache = CacheLoad::start(rate, self.args, destination, &self.placed.plan)?;
             self.cache = Some(cache);
         }

@@ -1,33 +1,13 @@
 //! The *scene* of a run with retention: its streams, and what happens beside the publishers.
 
-use std::time::Duration;
-
-use clap::Args;
 use felix_uring_cli::CommandError;
 use felix_uring_server::local_cluster::ShardedSpec;
 
 use crate::client::StreamShard;
 use crate::forward::{ForwardArgs, OWN_STREAM};
-use crate::units::{parse_bytes, parse_duration, parse_rate};
+use crate::units::parse_bytes;
 
-/// The flags of a scene. `ForwardArgs` is public and exhaustive, so they cannot be fields of it.
-#[derive(Debug, Clone, Default, Args)]
-pub(crate) struct Scene {
-    /// Bytes that each shard keeps; several limits, separated by commas, divide --shards among as many streams
-    #[arg(long, value_name = "BYTES", value_delimiter = ',', value_parser = parse_limit, conflicts_with_all = ["addr", "replay"])]
-    pub retention: Vec<u64>,
-    /// With retention: puts a second that overwrite the 4,096 keys of a cache
-    #[arg(long, value_name = "R/s", value_parser = parse_rate, conflicts_with = "addr")]
-    pub cache_rate: Option<f64>,
-    /// With retention: a second subscriber starts this far behind on the stream that keeps most, and must catch up
-    #[arg(long, value_name = "TIME", value_parser = parse_duration, conflicts_with = "addr")]
-    pub subscriber_behind: Option<Duration>,
-    /// With retention: a broker that leads nothing is stopped for this long, and must catch up
-    #[arg(long, value_name = "TIME", value_parser = parse_duration, conflicts_with = "addr")]
-    pub follower_away: Option<Duration>,
-}
-
-fn parse_limit(text: &str) -> Result<u64, String> {
+pub(in crate::forward) fn parse_limit(text: &str) -> Result<u64, String> {
     let bytes = parse_bytes(text)?;
     (bytes > 0).then_some(bytes).ok_or("must be above 0".into())
 }
@@ -40,22 +20,22 @@ fn serve_flag<'a>(args: &'a ForwardArgs, name: &str) -> Option<&'a str> {
     words.next()
 }
 
-impl Scene {
-    pub(crate) fn has_retention(&self, args: &ForwardArgs) -> bool {
-        let mut flags = args.serve.serve_flags.iter();
+impl ForwardArgs {
+    pub(crate) fn has_retention(&self) -> bool {
+        let mut flags = self.serve.serve_flags.iter();
         !self.retention.is_empty() || flags.any(|flag| flag.starts_with("--retention"))
     }
 
-    /// Rejects flags that contradict each other.
-    pub(crate) fn check(&self, args: &ForwardArgs) -> Result<(), CommandError> {
+    /// Rejects a scene that the other flags contradict.
+    pub(crate) fn check_scene(&self) -> Result<(), CommandError> {
         let longest = self.subscriber_behind.max(self.follower_away);
         let has_events = longest.is_some() || self.cache_rate.is_some();
-        let is_everywhere = args.replicas >= 3 && args.replicas == args.brokers;
-        let fault = if self.retention.len() > args.shards as usize {
+        let is_everywhere = self.replicas >= 3 && self.replicas == self.brokers;
+        let fault = if self.retention.len() > self.shards as usize {
             "--shards must be at least the number of limits in --retention"
-        } else if has_events && !(self.has_retention(args) && args.rounds == 1) {
+        } else if has_events && !(self.has_retention() && self.rounds == 1) {
             "--cache-rate, --subscriber-behind and --follower-away need --retention and --rounds 1"
-        } else if longest.is_some_and(|it| it > args.duration / 3) {
+        } else if longest.is_some_and(|it| it > self.duration / 3) {
             "--duration must be at least three times --subscriber-behind and --follower-away"
         } else if self.follower_away.is_some() && !is_everywhere {
             "--follower-away needs at least 3 --replicas, and as many --brokers"
@@ -66,14 +46,14 @@ impl Scene {
     }
 
     /// The broker that is stopped: one that neither leads nor forwards.
-    pub(crate) fn absentee(&self, args: &ForwardArgs) -> Option<usize> {
-        let last = usize::from(args.brokers) - 1;
+    pub(crate) fn absentee(&self) -> Option<usize> {
+        let last = usize::from(self.brokers) - 1;
         self.follower_away
-            .map(|_| if args.direct { 0 } else { last })
+            .map(|_| if self.direct { 0 } else { last })
     }
 
     /// The streams under load, without their placement.
-    pub(crate) fn streams(&self, args: &ForwardArgs) -> Vec<ShardedSpec> {
+    pub(crate) fn stream_specs(&self) -> Vec<ShardedSpec> {
         let count = self.retention.len().max(1) as u32;
         let stream = |nth: u32| {
             let name = match nth {
@@ -81,30 +61,30 @@ impl Scene {
                 _ => format!("{OWN_STREAM}-{}", nth + 1),
             };
             ShardedSpec {
-                replicas: args.replicas,
-                consistency: Some(args.ack.name().into()),
+                replicas: self.replicas,
+                consistency: Some(self.ack.name().into()),
                 retention_bytes: self.retention.get(nth as usize).copied(),
-                ..ShardedSpec::new(&name, (args.shards + count - 1 - nth) / count)
+                ..ShardedSpec::new(&name, (self.shards + count - 1 - nth) / count)
             }
         };
         (0..count).map(stream).collect()
     }
 
     /// The shards of all streams, in the order in which the load numbers them.
-    pub(crate) fn shards(&self, args: &ForwardArgs) -> Vec<StreamShard> {
-        let streams = self.streams(args).into_iter();
+    pub(crate) fn stream_shards(&self) -> Vec<StreamShard> {
+        let streams = self.stream_specs().into_iter();
         streams
             .flat_map(|it| StreamShard::all(&it.name, it.shards))
             .collect()
     }
 
     /// The byte limit of each shard. `None` unless byte limits alone decide what is kept.
-    pub(super) fn limits(&self, args: &ForwardArgs) -> Option<Vec<u64>> {
-        if serve_flag(args, "--retention-age-s").is_some() {
+    pub(super) fn retention_limits(&self) -> Option<Vec<u64>> {
+        if serve_flag(self, "--retention-age-s").is_some() {
             return None;
         }
-        let default = serve_flag(args, "--retention-bytes").and_then(|it| parse_limit(it).ok());
-        let streams = self.streams(args).into_iter();
+        let default = serve_flag(self, "--retention-bytes").and_then(|it| parse_limit(it).ok());
+        let streams = self.stream_specs().into_iter();
         streams
             .flat_map(|it| vec![it.retention_bytes.or(default); it.shards as usize])
             .collect()
@@ -118,26 +98,22 @@ mod tests {
     #[test]
     fn the_shards_are_divided_among_the_limits() {
         let args = ForwardArgs::of(&["--shards=5", "--", "--retention-bytes=1K"]).unwrap();
-        let scene = Scene {
+        let scene = ForwardArgs {
             retention: vec![1, 2, 3],
-            ..Scene::default()
+            ..args.clone()
         };
-        assert_eq!(scene.limits(&args), Some(vec![1, 1, 2, 2, 3]));
-        let last = scene.shards(&args).pop().unwrap();
+        assert_eq!(scene.retention_limits(), Some(vec![1, 1, 2, 2, 3]));
+        let last = scene.stream_shards().pop().unwrap();
         assert_eq!((last.stream.as_str(), last.index), ("bench-3", 0));
-        assert_eq!(Scene::default().limits(&args), Some(vec![1024; 5]));
+        assert_eq!(args.retention_limits(), Some(vec![1024; 5]));
     }
 
     #[test]
     fn contradictions_are_refused() {
-        let scene = Scene {
-            retention: vec![1, 2],
-            follower_away: Some(Duration::from_secs(3)),
-            ..Scene::default()
-        };
         let fits = |line: &str| {
-            let flags: Vec<_> = line.split(' ').collect();
-            scene.check(&ForwardArgs::of(&flags).unwrap()).is_ok()
+            let scene = ["--retention=1,2", "--follower-away=3s"];
+            let flags: Vec<_> = line.split(' ').chain(scene).collect();
+            ForwardArgs::of(&flags).unwrap().check_scene().is_ok()
         };
         let three = "--brokers=3 --replicas=3";
         assert!(fits(&format!("{three} --shards=2 --rounds=1")));

@@ -20,11 +20,11 @@ use felix_uring_server::quic::{
 };
 use shard_executor::rt;
 
-pub use report::{Latencies, ProbeReport, Span, process_cpu_seconds};
-pub use tls::{ProbeIdentity, client_tls};
+pub(crate) use report::{Latencies, ProbeReport, Span};
+pub(crate) use tls::{ProbeIdentity, client_tls};
 
 /// Bytes one bulk write carries.
-pub const BULK_PART_BYTES: usize = 64 * 1024;
+pub(crate) const BULK_PART_BYTES: usize = 64 * 1024;
 /// Bytes a bulk sender keeps queued.
 const BULK_AHEAD_BYTES: usize = 512 * 1024;
 /// How long a probe waits for its connection or its last answer.
@@ -32,7 +32,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Why a probe gave no figures.
 #[derive(Debug, thiserror::Error)]
-pub enum ProbeError {
+pub(crate) enum ProbeError {
     /// The socket could not be set up, or a setting is invalid.
     #[error(transparent)]
     Setup(#[from] SetupError),
@@ -107,7 +107,7 @@ impl End {
 /// Serves until `stop`: discards the data of unidirectional streams and echoes bidirectional ones. `on_end` gets a
 /// connection's measurements when it ends; the CPU time is that of the whole process during the connection. `spin` is
 /// how long [`Pump::spin`] busy-polls before a wait.
-pub async fn serve(
+pub(crate) async fn serve(
     io: UdpIo,
     identity: &ProbeIdentity,
     settings: &TransportSettings,
@@ -175,7 +175,7 @@ fn serve_stream(
 }
 
 /// The client end of a benchmark, which dials one connection at a time.
-pub struct Client {
+pub(crate) struct Client {
     end: End,
     alarm: rt::Alarm,
     remote: SocketAddr,
@@ -186,7 +186,7 @@ pub struct Client {
 impl Client {
     /// A client of the server at `remote`, whose certificate is `certificate`. `spin` is how long [`Pump::spin`]
     /// busy-polls before a wait.
-    pub fn new(
+    pub(crate) fn new(
         remote: SocketAddr,
         certificate: &[u8],
         settings: &TransportSettings,
@@ -268,7 +268,7 @@ impl Client {
 
     /// Sends on one unidirectional stream as fast as possible. Bytes count once flow control has let them through;
     /// measuring starts after `warm_up`.
-    pub async fn bulk(
+    pub(crate) async fn bulk(
         &mut self,
         warm_up: Duration,
         duration: Duration,
@@ -313,7 +313,7 @@ impl Client {
 
     /// Sends messages of `payload_bytes` on one bidirectional stream, `outstanding` at a time, and
     /// waits for each to come back.
-    pub async fn echo(
+    pub(crate) async fn echo(
         &mut self,
         payload_bytes: usize,
         outstanding: usize,
@@ -369,7 +369,10 @@ impl Client {
     }
 
     /// Opens and closes one connection after another for `duration`, and times each handshake.
-    pub async fn handshakes(&mut self, duration: Duration) -> Result<ProbeReport, ProbeError> {
+    pub(crate) async fn handshakes(
+        &mut self,
+        duration: Duration,
+    ) -> Result<ProbeReport, ProbeError> {
         let span = Span::start();
         let end = Instant::now() + duration;
         let mut latencies = Latencies::default();
@@ -394,7 +397,7 @@ impl Client {
     }
 
     /// Drives the pump until the last close frame is sent, for at most a second.
-    pub async fn shut_down(mut self) {
+    pub(crate) async fn shut_down(mut self) {
         let deadline = Instant::now() + Duration::from_secs(1);
         while !self.end.pump.is_quiet() && Instant::now() < deadline {
             self.turn(deadline, |_, _| {}).await;

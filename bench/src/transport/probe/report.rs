@@ -8,7 +8,7 @@ use felix_uring_server::quic::ConnStats;
 const LATENCY_SAMPLES: usize = 1 << 20;
 
 /// CPU seconds this process has used, user and system.
-pub fn process_cpu_seconds() -> f64 {
+pub(crate) fn process_cpu_seconds() -> f64 {
     // SAFETY: an all-zero `rusage` is a valid value, and the call only writes into it.
     let usage = unsafe {
         let mut usage: libc::rusage = std::mem::zeroed();
@@ -21,13 +21,13 @@ pub fn process_cpu_seconds() -> f64 {
 
 /// Measures the elapsed time and this process's CPU time, from `start` to `stop`.
 #[derive(Debug, Clone, Copy)]
-pub struct Span {
+pub(crate) struct Span {
     started: Instant,
     cpu_at_start_s: f64,
 }
 
 impl Span {
-    pub fn start() -> Self {
+    pub(crate) fn start() -> Self {
         Self {
             started: Instant::now(),
             cpu_at_start_s: process_cpu_seconds(),
@@ -35,7 +35,7 @@ impl Span {
     }
 
     /// Seconds and CPU seconds since the start.
-    pub fn stop(&self) -> (f64, f64) {
+    pub(crate) fn stop(&self) -> (f64, f64) {
         (
             self.started.elapsed().as_secs_f64(),
             process_cpu_seconds() - self.cpu_at_start_s,
@@ -45,7 +45,7 @@ impl Span {
 
 /// What a probe's client or server has measured.
 #[derive(Debug, Clone, Default)]
-pub struct ProbeReport {
+pub(crate) struct ProbeReport {
     /// Payload bytes moved.
     pub bytes: u64,
     /// Round trips or handshakes completed.
@@ -62,27 +62,27 @@ pub struct ProbeReport {
 
 impl ProbeReport {
     /// Latency below which the fraction `q` of the operations lies.
-    pub fn latency_ns(&self, q: f64) -> u64 {
+    pub(crate) fn latency_ns(&self, q: f64) -> u64 {
         let last = self.latencies_ns.len().saturating_sub(1);
         let at = (last as f64 * q.clamp(0.0, 1.0)).round() as usize;
         self.latencies_ns.get(at).copied().unwrap_or(0)
     }
 
     /// CPU seconds this end spends on a gigabyte.
-    pub fn cpu_s_per_gb(&self) -> f64 {
+    pub(crate) fn cpu_s_per_gb(&self) -> f64 {
         self.cpu_s / (self.bytes as f64 / 1e9)
     }
 }
 
 /// Latencies kept in a bounded ring.
 #[derive(Default)]
-pub struct Latencies {
+pub(crate) struct Latencies {
     samples_ns: Vec<u64>,
     next: usize,
 }
 
 impl Latencies {
-    pub fn record(&mut self, latency: Duration) {
+    pub(crate) fn record(&mut self, latency: Duration) {
         let ns = latency.as_nanos() as u64;
         if self.samples_ns.len() < LATENCY_SAMPLES {
             self.samples_ns.push(ns);
@@ -93,7 +93,7 @@ impl Latencies {
     }
 
     /// The kept samples, sorted, in nanoseconds.
-    pub fn into_sorted(mut self) -> Vec<u64> {
+    pub(crate) fn into_sorted(mut self) -> Vec<u64> {
         self.samples_ns.sort_unstable();
         self.samples_ns
     }

@@ -9,14 +9,14 @@ use super::ProbeError;
 
 /// A certificate for `localhost` made for one run.
 #[derive(Clone)]
-pub struct ProbeIdentity {
+pub(crate) struct ProbeIdentity {
     certificate: Vec<u8>,
     key: Vec<u8>,
 }
 
 impl ProbeIdentity {
     /// Makes a certificate and key.
-    pub fn generate() -> Result<Self, ProbeError> {
+    pub(crate) fn generate() -> Result<Self, ProbeError> {
         let made = rcgen::generate_simple_self_signed(vec!["localhost".into()])
             .map_err(|e| ProbeError::Tls(e.to_string()))?;
         Ok(Self {
@@ -26,12 +26,12 @@ impl ProbeIdentity {
     }
 
     /// The certificate in DER, for the client's process.
-    pub fn certificate(&self) -> &[u8] {
+    pub(crate) fn certificate(&self) -> &[u8] {
         &self.certificate
     }
 
     /// The server's TLS configuration.
-    pub fn server_tls(&self) -> Result<Arc<rustls::ServerConfig>, ProbeError> {
+    pub(crate) fn server_tls(&self) -> Result<Arc<rustls::ServerConfig>, ProbeError> {
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.clone()));
         let config = rustls::ServerConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -45,7 +45,7 @@ impl ProbeIdentity {
 }
 
 /// The TLS configuration of a client that trusts `certificate`.
-pub fn client_tls(certificate: &[u8]) -> Result<Arc<rustls::ClientConfig>, ProbeError> {
+pub(crate) fn client_tls(certificate: &[u8]) -> Result<Arc<rustls::ClientConfig>, ProbeError> {
     let mut roots = rustls::RootCertStore::empty();
     roots
         .add(CertificateDer::from(certificate.to_vec()))

@@ -19,7 +19,7 @@ use felix_uring_server::quic::{ConnStats, TransportSettings};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 
 /// Runs `future`, which may call `spawn_local`, on a new current-thread tokio runtime.
-pub fn block_on<T>(future: impl std::future::Future<Output = Result<T>>) -> Result<T> {
+pub(crate) fn block_on<T>(future: impl std::future::Future<Output = Result<T>>) -> Result<T> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -52,7 +52,7 @@ fn endpoint(socket: UdpSocket, settings: &TransportSettings) -> Result<quinn::En
 }
 
 /// Serves until `stop`: discards the data of unidirectional streams, echoes bidirectional ones.
-pub async fn serve(
+pub(crate) async fn serve(
     socket: UdpSocket,
     identity: &ProbeIdentity,
     settings: &TransportSettings,
@@ -129,7 +129,7 @@ fn finish(span: Span, connection: &quinn::Connection, bytes: u64) -> ProbeReport
 }
 
 /// A quinn client that runs the benchmarks against the server at `remote`.
-pub struct Client {
+pub(crate) struct Client {
     endpoint: quinn::Endpoint,
     config: quinn::ClientConfig,
     remote: SocketAddr,
@@ -137,7 +137,7 @@ pub struct Client {
 
 impl Client {
     /// A client that trusts `certificate`; takes a bound socket.
-    pub fn new(
+    pub(crate) fn new(
         socket: UdpSocket,
         remote: SocketAddr,
         certificate: &[u8],
@@ -161,7 +161,7 @@ impl Client {
     }
 
     /// Sends on one unidirectional stream as fast as it goes.
-    pub async fn bulk(&self, warm_up: Duration, duration: Duration) -> Result<ProbeReport> {
+    pub(crate) async fn bulk(&self, warm_up: Duration, duration: Duration) -> Result<ProbeReport> {
         let connection = self.connect().await?;
         let mut stream = connection.open_uni().await?;
         let part = Bytes::from(vec![0x5a; BULK_PART_BYTES]);
@@ -180,7 +180,7 @@ impl Client {
     }
 
     /// Sends messages on one bidirectional stream, `outstanding` at a time, and times the echo of each.
-    pub async fn echo(
+    pub(crate) async fn echo(
         &self,
         payload_bytes: usize,
         outstanding: usize,
@@ -223,7 +223,7 @@ impl Client {
     }
 
     /// Measures handshakes: opens and closes one connection after another for `duration`.
-    pub async fn handshakes(&self, duration: Duration) -> Result<ProbeReport> {
+    pub(crate) async fn handshakes(&self, duration: Duration) -> Result<ProbeReport> {
         let span = Span::start();
         let end = Instant::now() + duration;
         let mut latencies = Latencies::default();
@@ -246,7 +246,7 @@ impl Client {
     }
 
     /// Waits until the last connection's close has been sent.
-    pub async fn shut_down(self) {
+    pub(crate) async fn shut_down(self) {
         let _ = tokio::time::timeout(Duration::from_secs(1), self.endpoint.wait_idle()).await;
     }
 }
