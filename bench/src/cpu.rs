@@ -9,10 +9,20 @@ use crate::sys::os_result;
 
 /// CPU seconds the calling thread has used.
 pub(crate) fn thread_cpu_seconds() -> f64 {
+    cpu_seconds_of(libc::RUSAGE_THREAD)
+}
+
+/// CPU seconds this process has used.
+pub(crate) fn process_cpu_seconds() -> f64 {
+    cpu_seconds_of(libc::RUSAGE_SELF)
+}
+
+/// User and system time together.
+fn cpu_seconds_of(who: libc::c_int) -> f64 {
     // SAFETY: an all-zero `rusage` is a valid value, and the call only writes into it.
     let usage = unsafe {
         let mut usage: libc::rusage = std::mem::zeroed();
-        libc::getrusage(libc::RUSAGE_THREAD, &mut usage);
+        libc::getrusage(who, &mut usage);
         usage
     };
     let seconds = |t: libc::timeval| t.tv_sec as f64 + t.tv_usec as f64 / 1e6;

@@ -1,12 +1,11 @@
 //! What a hop between two cores costs on this machine, beside what two plain threads need.
 //!
-//! `cargo run --release -p shard-executor --example lanes -- [--cpus A,B] [--rounds N] [--spin-us N]`
+//! `cargo run --release -p shard-executor --example lanes -- [--cpus A,B] [--rounds N]`
 //!
 //! Each repetition runs, one after the other: two threads that park and unpark each other (the
-//! yardstick), two cores that sleep between messages, two cores that spin before they sleep, and a
-//! stream of small items through one lane. At the end: how long a message to a busy core waits for
-//! two lengths of its time slice, and what an idle core costs. Compare within one run only:
-//! machines drift.
+//! yardstick), two cores that sleep between messages, and a stream of small items through one lane. At the end: how
+//! long a message to a busy core waits for two lengths of its time slice, and what an idle core costs. Compare within
+//! one run only: machines drift.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -25,7 +24,6 @@ const WAKE_EVERY: u64 = 64;
 struct Options {
     cpus: [usize; 2],
     rounds: u64,
-    spin_us: u64,
 }
 
 fn main() {
@@ -34,24 +32,18 @@ fn main() {
         "cpus {:?}, {} round trips, medians in us",
         options.cpus, options.rounds
     );
-    println!(
-        "threads p50  p99 | parked p50  p99 ratio | spin p50  p99 ratio | stream M/s wakes/1k"
-    );
+    println!("threads p50  p99 | parked p50  p99 ratio | stream M/s wakes/1k");
     for _ in 0..REPETITIONS {
         let threads = percentiles(thread_round_trips(&options));
-        let parked = percentiles(core_round_trips(&options, 0));
-        let spun = percentiles(core_round_trips(&options, options.spin_us));
+        let parked = percentiles(core_round_trips(&options));
         let (rate, wakes) = stream(&options);
         println!(
-            "{:11.1} {:4.0} | {:10.1} {:4.0} {:5.2} | {:8.1} {:4.0} {:5.2} | {:10.1} {:8.2}",
+            "{:11.1} {:4.0} | {:10.1} {:4.0} {:5.2} | {:10.1} {:8.2}",
             threads.0,
             threads.1,
             parked.0,
             parked.1,
             parked.0 / threads.0,
-            spun.0,
-            spun.1,
-            spun.0 / threads.0,
             rate / 1e6,
             wakes * 1e3,
         );
@@ -62,17 +54,14 @@ fn main() {
             "message to a core busy in 300 us pieces, slice {preempt_ms} ms: p50 {p50:.0} us, p99 {p99:.0} us"
         );
     }
-    for spin_us in [0, options.spin_us] {
-        let share = idle_share(&options, spin_us) * 100.0;
-        println!("an idle core, spin {spin_us} us: {share:.1} % of a CPU");
-    }
+    let share = idle_share(&options) * 100.0;
+    println!("an idle core: {share:.1} % of a CPU");
 }
 
 fn options() -> Options {
     let mut options = Options {
         cpus: [0, 1],
         rounds: 5_000,
-        spin_us: 50,
     };
     let mut words = std::env::args().skip(1);
     while let (Some(flag), Some(value)) = (words.next(), words.next()) {
@@ -83,7 +72,6 @@ fn options() -> Options {
                 _ => usage(),
             },
             ("--rounds", Ok(rounds)) => options.rounds = rounds.max(1),
-            ("--spin-us", Ok(spin_us)) => options.spin_us = spin_us,
             _ => usage(),
         }
     }
@@ -91,7 +79,7 @@ fn options() -> Options {
 }
 
 fn usage() -> ! {
-    eprintln!("usage: lanes [--cpus A,B] [--rounds N] [--spin-us N]");
+    eprintln!("usage: lanes [--cpus A,B] [--rounds N]");
     std::process::exit(2)
 }
 
@@ -139,11 +127,10 @@ fn pin(cpu: usize) {
 }
 
 /// Two cores hand a number back and forth over their lanes.
-fn core_round_trips(options: &Options, spin_us: u64) -> Vec<Duration> {
+fn core_round_trips(options: &Options) -> Vec<Duration> {
     let rounds = options.rounds;
     on_two_cores(
         options,
-        spin_us,
         move |mut port| async move {
             let mut times = Vec::with_capacity(rounds as usize);
             for round in 0..rounds {
@@ -170,7 +157,6 @@ fn stream(options: &Options) -> (f64, f64) {
     let start = Instant::now();
     let wakes = on_two_cores(
         options,
-        0,
         |mut port| async move {
             let mut wakes = 0;
             for value in 0..STREAM_ITEMS {
@@ -242,12 +228,11 @@ fn busy_delivery(options: &Options, preempt_ms: u64) -> Vec<Duration> {
     busy.join().expect("core 1 ends")
 }
 
-/// The share of a CPU that a core with nothing to do uses (its heartbeat, and its spinning).
-fn idle_share(options: &Options, spin_us: u64) -> f64 {
+/// The share of a CPU that a core with nothing to do uses.
+fn idle_share(options: &Options) -> f64 {
     const SPAN: Duration = Duration::from_secs(2);
     let spec = CoreSpec {
         cpu: Some(options.cpus[1]),
-        spin_us,
         ..CoreSpec::new(0)
     };
     let core = spawn_core(spec, || async {
@@ -270,7 +255,7 @@ fn thread_cpu() -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-fn on_two_cores<R, A, AFut, B, BFut>(options: &Options, spin_us: u64, a: A, b: B) -> R
+fn on_two_cores<R, A, AFut, B, BFut>(options: &Options, a: A, b: B) -> R
 where
     R: Send + 'static,
     A: FnOnce(MeshPort<u64>) -> AFut + Send + 'static,
@@ -285,7 +270,6 @@ where
     );
     let spec = |core: usize| CoreSpec {
         cpu: Some(options.cpus[core]),
-        spin_us,
         ..CoreSpec::new(core)
     };
     let b = spawn_core(spec(1), move || b(far)).expect("core 1 starts");

@@ -39,8 +39,6 @@ pub struct StorageStats {
     pub low_space: bool,
     /// Whether the last attempt to make a segment found no space.
     pub no_space: bool,
-    /// Whether a commit group cannot be written because the next segment file is not ready.
-    pub waiting_for_segment: bool,
     /// Device reads, for records that were no longer in memory.
     pub reads: u64,
     /// Bytes of the device reads that `reads` counts.

@@ -38,21 +38,18 @@ pub struct CoreSpec {
     pub ring_depth: usize,
     /// Length of a time slice in ms. A busy core looks for the events of its other tasks at least this often.
     pub preempt_ms: u64,
-    /// How long to look for work before sleeping, in us. Only for CPUs the process owns.
-    pub spin_us: u64,
     /// Name of the thread (the kernel shows 15 bytes of it).
     pub name: String,
 }
 
 impl CoreSpec {
-    /// Core `core_index` unpinned, with the defaults: depth 128, 1 ms slices, no spin.
+    /// Core `core_index` unpinned, with the defaults: depth 128, 1 ms slices.
     pub fn new(core_index: usize) -> Self {
         Self {
             core_index,
             cpu: None,
             ring_depth: 128,
             preempt_ms: 1,
-            spin_us: 0,
             name: format!("core{core_index}"),
         }
     }
@@ -245,8 +242,7 @@ async fn run_core(
         return;
     }
     let slice = Duration::from_millis(spec.preempt_ms);
-    let spin = Duration::from_micros(spec.spin_us);
-    let running = glommio::spawn_local(reactor.clone().run(slice, spin, pulse.clone()));
+    let running = glommio::spawn_local(reactor.clone().run(slice, pulse.clone()));
     tracked(main()).await;
     drop(running);
     reactor.tasks.finish();

@@ -98,15 +98,9 @@ impl Reactor {
         std::iter::from_fn(|| self.poller().woken.pop()).for_each(Waker::wake);
     }
 
-    /// Runs until it is cancelled. An idle core looks for events for `spin` and then sleeps. Where the ring does not
+    /// Runs until it is cancelled. An idle core sleeps. Where the ring does not
     /// poll the descriptors, a busy core does so once a `slice`.
-    pub(super) async fn run(
-        self: Rc<Self>,
-        slice: Duration,
-        spin: Duration,
-        heartbeat: Arc<Heartbeat>,
-    ) {
-        let mut last_active = Instant::now();
+    pub(super) async fn run(self: Rc<Self>, slice: Duration, heartbeat: Arc<Heartbeat>) {
         loop {
             yield_now().await;
             heartbeat.beat();
@@ -116,12 +110,9 @@ impl Reactor {
             self.reap();
             let is_active = self.tasks.take_activity();
             if is_active {
-                last_active = now;
                 if now < self.slice_end.get() {
                     continue;
                 }
-            }
-            if is_active || now < last_active + spin {
                 if !self.poller().ring_polls() {
                     self.wait(Some(Duration::ZERO));
                 }

@@ -32,8 +32,6 @@ const REFUSAL_MEMORY: Duration = Duration::from_secs(5);
 /// What a pump did so far, all endpoints together.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct PumpCounters {
-    /// Receive calls that returned datagrams.
-    pub receive_calls: u64,
     pub received_datagrams: u64,
     /// UDP payload bytes received.
     pub received_bytes: u64,
@@ -57,10 +55,6 @@ pub struct PumpCounters {
     pub closed: u64,
     /// Connections that this side closed without being able to send the close frame.
     pub closes_unsent: u64,
-    /// Times [`Pump::spin`] found a datagram or other work by polling.
-    pub spin_hits: u64,
-    /// Times [`Pump::spin`] used up its polling time without finding work.
-    pub spin_misses: u64,
     /// Bytes that were dropped because they were queued on a stream after this side had reset it.
     pub dropped_after_reset_bytes: u64,
 }

@@ -63,7 +63,6 @@ impl Pump {
                     break;
                 }
             };
-            self.counters.receive_calls += 1;
             for (slot, meta) in meta.iter_mut().enumerate().take(batches) {
                 self.mark_congestion(index, meta);
                 let bytes = self.buffers.take(slot, meta.len);

@@ -164,7 +164,6 @@ impl Pump {
                 }
             }
             if self.counters.received_datagrams != before || other_work() {
-                self.counters.spin_hits += 1;
                 self.spin.record(Some(now - start), budget);
                 return true;
             }
@@ -173,7 +172,6 @@ impl Pump {
         }
         // A poll that a timer cut short does not count as a miss.
         if timeout.is_none() {
-            self.counters.spin_misses += 1;
             self.spin.record(None, budget);
         }
         timeout.is_some()

@@ -583,7 +583,6 @@ impl Core {
             free_bytes: gauges.free_bytes.load(Ordering::Relaxed),
             low_space: gauges.low_space.load(Ordering::Relaxed),
             no_space: gauges.no_space.load(Ordering::Relaxed),
-            waiting_for_segment: self.machine.waiting_for_segment_since_us().is_some(),
             reads: self.reads,
             reads_ahead: self.reads_ahead,
             read_failures: self.read_failures,

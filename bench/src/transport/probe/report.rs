@@ -4,20 +4,10 @@ use std::time::{Duration, Instant};
 
 use felix_uring_server::quic::ConnStats;
 
+use crate::cpu::process_cpu_seconds;
+
 /// Samples of latency kept; later ones replace the oldest.
 const LATENCY_SAMPLES: usize = 1 << 20;
-
-/// CPU seconds this process has used, user and system.
-pub(crate) fn process_cpu_seconds() -> f64 {
-    // SAFETY: an all-zero `rusage` is a valid value, and the call only writes into it.
-    let usage = unsafe {
-        let mut usage: libc::rusage = std::mem::zeroed();
-        libc::getrusage(libc::RUSAGE_SELF, &mut usage);
-        usage
-    };
-    let seconds = |t: libc::timeval| t.tv_sec as f64 + t.tv_usec as f64 / 1e6;
-    seconds(usage.ru_utime) + seconds(usage.ru_stime)
-}
 
 /// Measures the elapsed time and this process's CPU time, from `start` to `stop`.
 #[derive(Debug, Clone, Copy)]
