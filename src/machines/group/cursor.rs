@@ -14,6 +14,7 @@ use std::ops::Range;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use felix_uring_protocol::ids::Generation;
 use felix_uring_protocol::limits::MAX_RECORD_BYTES;
+use felix_uring_protocol::wire::internal::put_varint;
 
 use super::entry::{POSITION_BYTES, of_position_value, position_value};
 use super::progress::Progress;
@@ -169,7 +170,7 @@ impl Cursor {
         }
         let mut part = DIVIDER.to_vec();
         put_pair(&mut part, (flags, discards.forgotten_below));
-        put_varint(&mut part, discards.offsets.iter().len() as u64);
+        put_varint(discards.offsets.iter().len() as u64, &mut part);
         put_pairs(&mut part, pairs_of(discards.offsets.iter(), 0), usize::MAX);
         part
     }
@@ -258,19 +259,11 @@ fn put_pairs(list: &mut Vec<u8>, pairs: impl Iterator<Item = (u64, u64)>, room: 
 }
 
 fn put_pair(list: &mut Vec<u8>, (first, second): (u64, u64)) {
-    put_varint(list, first);
-    put_varint(list, second);
+    put_varint(first, list);
+    put_varint(second, list);
 }
 
-/// Unsigned LEB128.
-fn put_varint(bytes: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        bytes.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    bytes.push(number as u8);
-}
-
+/// Reads what [`put_varint`] wrote.
 fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..u64::BITS).step_by(7) {

@@ -5,7 +5,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use felix_uring_server::quic::{
     CloseReason, ConnId, PumpEvent, Read, ServerSetup, SharedKeys, StreamError, TransportSettings,
-    client_config,
 };
 
 use super::support::{CLIENT, Pair, SERVER, Tls, World, connected, pump_config};

@@ -399,9 +399,10 @@ pub(super) fn put_prefixed(bytes: &[u8], out: &mut impl BufMut) {
     out.put_slice(bytes);
 }
 
-/// Unsigned LEB128: seven bits a byte, the lowest first, with the top bit set in all bytes but the last.
+/// Unsigned LEB128: seven bits a byte, the lowest first, with the top bit set in all bytes but the last. The cursor
+/// log stores numbers in this form too.
 #[inline]
-pub(super) fn put_varint(mut value: u64, out: &mut Vec<u8>) {
+pub fn put_varint(mut value: u64, out: &mut Vec<u8>) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);
         value >>= 7;

@@ -45,6 +45,8 @@ mod vector_tests;
 pub use backup::{BackupAnswer, BackupOp, BackupRequest};
 pub use codes::{AckMode, CacheOpKind, ErrorCode, ReplicaLog, Retry};
 pub use decode::{decode_body, decode_frame};
+#[doc(hidden)]
+pub use encode::put_varint;
 pub use encode::{
     encode, encode_into, forward_publish_parts, forward_publish_parts_in, publish_ok_frame,
     records_parts, replicate_ok_frame,

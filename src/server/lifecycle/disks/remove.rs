@@ -139,7 +139,7 @@ impl Disks {
         for file in main_files(self.main())? {
             let copy = same_name_in(to, &file);
             delete(&copy)?;
-            copy_tree(&file, &copy)?;
+            copy_tree(&file, &copy, Links::Keep)?;
         }
         sync(to)?;
         self.record.main = next;
@@ -194,21 +194,35 @@ fn delete(path: &Path) -> Result<()> {
     .map_err(failed(path))
 }
 
-/// Keeps modes and symbolic links.
-fn copy_tree(from: &Path, to: &Path) -> Result<()> {
-    let found = from.symlink_metadata().map_err(failed(from))?;
-    if found.is_symlink() {
+/// What a copy makes of a symbolic link.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Links {
+    Keep,
+    /// Copies what it points to, so that the copy of a log does not depend on the old disk.
+    Follow,
+}
+
+/// Copies a file or directory durably, with its modes.
+fn copy_tree(from: &Path, to: &Path, links: Links) -> Result<()> {
+    if links == Links::Keep && from.is_symlink() {
         let target = from.read_link().map_err(failed(from))?;
         return std::os::unix::fs::symlink(target, to).map_err(failed(to));
     }
+    let found = from.metadata().map_err(failed(from))?;
     if found.is_dir() {
         fs::create_dir(to).map_err(failed(to))?;
-        for entry in entries(from)? {
-            copy_tree(&entry, &same_name_in(to, &entry))?;
-        }
+        copy_entries(from, to, links)?;
         fs::set_permissions(to, found.permissions()).map_err(failed(to))?;
     } else {
         fs::copy(from, to).map_err(failed(to))?;
+    }
+    sync(to)
+}
+
+/// Copies the content of `from` durably into the existing directory `to`.
+pub(super) fn copy_entries(from: &Path, to: &Path, links: Links) -> Result<()> {
+    for entry in entries(from)? {
+        copy_tree(&entry, &same_name_in(to, &entry), links)?;
     }
     sync(to)
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use bytesize::ByteSize;
 
-use super::remove::main_files;
+use super::remove::{Links, copy_entries, main_files};
 use super::{Disks, Id, META_COPY, Result, failed, refuse, sync};
 use crate::lifecycle::identity::membership;
 
@@ -217,7 +217,11 @@ impl Disks {
         self.create_core_dir(core)?;
         if self.record.paths.contains_key(&from) {
             tracing::info!("copying the log of core {core}");
-            copy_dir(&self.core_dir(from, core), &self.core_dir(to, core))?;
+            copy_entries(
+                &self.core_dir(from, core),
+                &self.core_dir(to, core),
+                Links::Follow,
+            )?;
         }
         self.record.store()
     }
@@ -234,19 +238,4 @@ fn size_of_tree(path: &Path) -> Result<u64> {
         true => entries(path)?.iter().map(|it| size_of_tree(it)).sum(),
         false => Ok(found.len()),
     }
-}
-
-fn copy_dir(from: &Path, to: &Path) -> Result<()> {
-    for entry in fs::read_dir(from).map_err(failed(from))? {
-        let entry = entry.map_err(failed(from))?;
-        let (source, copy) = (entry.path(), to.join(entry.file_name()));
-        if source.is_dir() {
-            fs::create_dir(&copy).map_err(failed(&copy))?;
-            copy_dir(&source, &copy)?;
-        } else {
-            fs::copy(&source, &copy).map_err(failed(&copy))?;
-            sync(&copy)?;
-        }
-    }
-    sync(to)
 }
