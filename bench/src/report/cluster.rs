@@ -1,4 +1,4 @@
-//! What every report tells beside its figures: the brokers' settings and versions, read from their `/status`, and caveats.
+//! What a report tells beside its figures: caveats, and the brokers' settings and versions from their `/status`.
 
 use std::net::SocketAddr;
 
@@ -106,7 +106,7 @@ impl Caveats {
     }
 }
 
-/// Ends the report of `cache`, `subscribe`, `group` or `sweep` with the fields that end a [`RunReport`](super::RunReport).
+/// Adds the brokers and the caveats to the report of `cache`, `subscribe`, `group` or `sweep`.
 #[derive(Debug, Serialize)]
 pub(crate) struct WithCluster<R> {
     #[serde(flatten)]

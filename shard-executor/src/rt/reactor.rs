@@ -98,8 +98,8 @@ impl Reactor {
         std::iter::from_fn(|| self.poller().woken.pop()).for_each(Waker::wake);
     }
 
-    /// Runs until it is cancelled. An idle core sleeps. Where the ring does not
-    /// poll the descriptors, a busy core does so once a `slice`.
+    /// Runs until it is cancelled. An idle core sleeps. Where the ring does not poll the descriptors, a busy core does
+    /// so once a `slice`.
     pub(super) async fn run(self: Rc<Self>, slice: Duration, heartbeat: Arc<Heartbeat>) {
         loop {
             yield_now().await;
