@@ -323,7 +323,6 @@ mod tests {
             let refusal = of_refused(&refused);
             let expected = (code.to_string(), class, reason.map(str::to_string));
             assert_eq!(summary(&refusal), expected, "{refused:?}");
-            assert_eq!(refused.retry_class(), class, "{refused:?}");
             let waits = refusal.detail.and_then(|d| d.retry_after_ms).is_some();
             assert_eq!(waits, class == RetryClass::RetryAfter, "{refused:?}");
         }

@@ -129,8 +129,6 @@ pub struct Slots<C> {
     newest: u32,
     live_count: usize,
     late_answers: u64,
-    expired: u64,
-    violations: u64,
 }
 
 impl<C> Slots<C> {
@@ -144,8 +142,6 @@ impl<C> Slots<C> {
             newest: NIL,
             live_count: 0,
             late_answers: 0,
-            expired: 0,
-            violations: 0,
         }
     }
 
@@ -166,16 +162,6 @@ impl<C> Slots<C> {
     /// Answers dropped because their request was no longer in flight.
     pub fn late_answers(&self) -> u64 {
         self.late_answers
-    }
-
-    /// Requests that ran past their deadline.
-    pub fn expired(&self) -> u64 {
-        self.expired
-    }
-
-    /// How many answers were of a kind that their request's `Family` does not allow.
-    pub fn violations(&self) -> u64 {
-        self.violations
     }
 
     /// When the oldest request expires.
@@ -250,7 +236,6 @@ impl<C> Slots<C> {
         if live.family.allows(shape) {
             Completion::Matched(live.context)
         } else {
-            self.violations += 1;
             Completion::Violation(live.context)
         }
     }
@@ -294,7 +279,6 @@ impl<C> Slots<C> {
     pub fn expire(&mut self, now: MonoTime) -> impl Iterator<Item = (CorrelationId, C)> + '_ {
         std::iter::from_fn(move || {
             self.first_overdue(now)?;
-            self.expired += 1;
             self.release_oldest()
         })
     }

@@ -55,7 +55,7 @@ impl ForwardOp {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ForwardLimits {
-    /// The most attempts. Redirects, overload refusals and a resend in an older peer's message format all count.
+    /// The most attempts. Redirects, overload refusals and a resend in a foreign peer's message format all count.
     pub max_attempts: u8,
     /// No attempt begins later than this after the first, not counting `hold_allowance`.
     pub span: Duration,
@@ -163,10 +163,6 @@ impl Forward {
         self.retry_before = Some(time);
     }
 
-    pub fn op(&self) -> ForwardOp {
-        self.op
-    }
-
     /// The broker asked last.
     pub fn target(&self) -> &Target {
         &self.target
@@ -189,7 +185,7 @@ impl Forward {
     }
 
     /// Takes the result of an attempt. `sent_as` can differ from the kind in `Step::Send`, because a link that knows
-    /// its peer to be of an older release sends `ForwardKind::Legacy` instead.
+    /// that its peer reads no credentials sends `ForwardKind::Legacy` instead.
     pub fn on_result<R>(
         &mut self,
         now: MonoTime,

@@ -69,31 +69,13 @@ pub enum NotSentCause {
     Unencodable,
 }
 
-impl NotSentCause {
-    /// The cause's name as written in logs and metrics.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Backoff { .. } => "backoff",
-            Self::Unreachable => "unreachable",
-            Self::InFlightFull => "in_flight_full",
-            Self::Draining => "draining",
-            Self::UnknownPeer => "unknown_peer",
-            Self::Unencodable => "unencodable",
-        }
-    }
-}
-
-felix_uring_protocol::named_enum! {
-    /// Why a request that was sent will get no answer.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-    pub enum UnknownCause {
-        Disconnect = "disconnect",
-        Timeout = "timeout",
-        /// The answer's message kind does not fit the request, or the answer could not be decoded.
-        ProtocolViolation = "protocol_violation",
-    }
-    /// The cause's name as written in logs and metrics.
-    pub const fn name;
+/// Why a request that was sent will get no answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum UnknownCause {
+    Disconnect,
+    Timeout,
+    /// The answer's message kind does not fit the request, or the answer could not be decoded.
+    ProtocolViolation,
 }
 
 /// The result of one attempt to send a request. `R` is the payload of a success.
@@ -106,7 +88,7 @@ pub enum SendResult<R> {
     Unknown(UnknownCause),
 }
 
-/// The two message formats of a forward: with the client's credential, or the older one without it.
+/// The two message formats of a forward: with the client's credential, or without it for a foreign peer that reads none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ForwardKind {
     Authorized,
@@ -147,14 +129,6 @@ pub enum Refused {
     RedirectLoop(Target),
     /// The request was redirected until it reached its limit of attempts.
     RedirectsExhausted(Target),
-}
-
-impl Refused {
-    /// How the client may retry after this refusal.
-    pub fn retry_class(&self) -> RetryClass {
-        let class = super::client_code::of_refused(self).class();
-        class.unwrap_or(RetryClass::OutcomeUnknown)
-    }
 }
 
 /// Why nobody can say whether a forwarded request was applied.

@@ -109,7 +109,6 @@ pub const LOSS_TIME_THRESHOLD: f32 = 2.0;
 
 /// A limit that tenants share. A request is refused when its tenant holds its share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 #[doc(hidden)]
 pub enum Limit {
     Groups,

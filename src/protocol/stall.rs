@@ -19,7 +19,6 @@ const PROBATIONS: [u32; 4] = [1, 3, 9, 27];
 const FORGOTTEN_AFTER: u32 = 120;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum DiskPace {
     #[default]
     Normal,

@@ -94,7 +94,6 @@ fn a_foreign_family_is_a_violation_and_frees_the_slot() {
         slots.complete(id, AnswerShape::ReplicateOk),
         Completion::Violation('a')
     );
-    assert_eq!(slots.violations(), 1);
     assert!(slots.is_empty());
 }
 
@@ -117,7 +116,6 @@ fn a_full_table_refuses_and_expiry_is_in_order_and_never_early() {
     assert_eq!(slots.take(a), Some('a'));
     let expired: Vec<_> = slots.expire(at(20)).map(|(_, c)| c).collect();
     assert_eq!(expired, ['b', 'c'], "c counts as due with b, its elder");
-    assert_eq!(slots.expired(), 2);
     assert_eq!(slots.next_deadline(), None);
 }
 

@@ -5,12 +5,18 @@ use std::time::Duration;
 
 use felix_uring::ids::{Generation, NodeId, Offset};
 use felix_uring_machines::MonoTime;
+use felix_uring_machines::client_code::of_refused;
 use felix_uring_machines::forward::{Forward, ForwardLimits, ForwardOp, Step};
 use felix_uring_machines::outcome::{
     Appended, ForwardKind, NotLeader, NotSentCause, Outcome, PeerCode, PeerError, Refused,
     RetryClass, SendResult, Target, UnknownCause,
 };
 use proptest::prelude::*;
+
+/// How a client is told to retry after the refusal.
+fn retry_class(refused: &Refused) -> RetryClass {
+    of_refused(refused).class().expect("a refusal has a class")
+}
 
 type R = Appended;
 const REPLY: Appended = Appended {
@@ -74,7 +80,7 @@ fn classify(step: &Step<R>) -> Row {
         } => Row::Fallback,
         Step::Send { .. } => Row::FollowRedirect,
         Step::Finish(Outcome::Done { .. }) => Row::Done,
-        Step::Finish(Outcome::Refused(refused)) => match refused.retry_class() {
+        Step::Finish(Outcome::Refused(refused)) => match retry_class(refused) {
             RetryClass::Fatal => Row::RefusedFatal,
             RetryClass::Retry | RetryClass::RetryAfter | RetryClass::Redirect => Row::RefusedRetry,
             RetryClass::OutcomeUnknown => panic!("a refusal must not claim to be unknown"),
@@ -399,7 +405,7 @@ fn check(op: ForwardOp, trace: &Trace) {
     match &trace.outcome {
         Outcome::Done { .. } => {}
         Outcome::Refused(refused) => {
-            assert_ne!(refused.retry_class(), RetryClass::OutcomeUnknown);
+            assert_ne!(retry_class(refused), RetryClass::OutcomeUnknown);
             assert!(
                 !op.is_write() || trace.times_applied == 0,
                 "reported as refused, was applied"

@@ -201,12 +201,10 @@ fn without_authentication_hello_accepts_any_name_but_the_empty_one() {
 }
 
 #[test]
-fn dropped_answers_are_counted_and_the_deadline_is_exact() {
+fn answers_are_dropped_and_the_deadline_is_exact() {
     let mut machine = listener(PeerIdentity::Unauthenticated);
-    for _ in 0..3 {
-        machine.on_frame(StreamPlace::First, Incoming::Answer);
-    }
-    assert_eq!(machine.dropped_answers(), 3);
+    let action = machine.on_frame(StreamPlace::First, Incoming::Answer);
+    assert_eq!(action, ListenerAction::Drop);
     assert_eq!(machine.deadline(), Some(at_ms(2000)));
     assert_eq!(machine.on_time(at_ms(1999)), None);
     machine.on_frame(StreamPlace::First, hello("a"));

@@ -60,8 +60,6 @@ pub enum Incoming {
     Unreadable {
         why: String,
     },
-    /// Frame boundaries are lost, so nothing more can be read from the QUIC stream.
-    Unframeable,
 }
 
 /// Classifies any frame that the broker serves.

@@ -99,7 +99,7 @@ pub enum ListenerAction {
     /// The frame is on a later stream and Hello has not arrived: leave it unread until
     /// [`ListenerHandshake::is_greeted`].
     Hold,
-    /// Drop the frame, a stray answer. It is counted in `dropped_answers`.
+    /// Drop the frame, a stray answer.
     Drop,
     /// Close without an answer.
     Close { reason: CloseReason },
@@ -120,7 +120,6 @@ pub struct ListenerHandshake {
     local: NodeId,
     identity: PeerIdentity,
     state: State,
-    dropped_answers: u64,
 }
 
 impl ListenerHandshake {
@@ -132,7 +131,6 @@ impl ListenerHandshake {
             state: State::Waiting {
                 deadline: now + timeout,
             },
-            dropped_answers: 0,
         }
     }
 
@@ -147,11 +145,6 @@ impl ListenerHandshake {
             State::Greeted { peer } => Some(peer),
             State::Waiting { .. } | State::Closed => None,
         }
-    }
-
-    /// How many answer frames were dropped, because the dialling peer may send only requests.
-    pub fn dropped_answers(&self) -> u64 {
-        self.dropped_answers
     }
 
     /// When the handshake times out.
@@ -191,7 +184,7 @@ impl ListenerHandshake {
             }
             Incoming::Request if self.is_greeted() => ListenerAction::Deliver,
             Incoming::Request => self.close(CloseReason::RequestBeforeHello),
-            Incoming::Answer => self.drop_answer(),
+            Incoming::Answer => ListenerAction::Drop,
         }
     }
 
@@ -229,11 +222,6 @@ impl ListenerHandshake {
     fn close(&mut self, reason: CloseReason) -> ListenerAction {
         self.state = State::Closed;
         ListenerAction::Close { reason }
-    }
-
-    fn drop_answer(&mut self) -> ListenerAction {
-        self.dropped_answers += 1;
-        ListenerAction::Drop
     }
 }
 

@@ -23,8 +23,8 @@ use felix_uring_protocol::wire::internal::Kind;
 
 use super::transfer::{Markers, Transfer};
 use super::{
-    Answer, ConnectionEpoch, LinkAction, LinkClose, LinkCounters, LinkLimits, LinkPhase, Placed,
-    Request, StreamSlot, Streams,
+    Answer, ConnectionEpoch, LinkAction, LinkClose, LinkLimits, LinkPhase, Placed, Request,
+    StreamSlot, Streams,
 };
 use crate::MonoTime;
 use crate::backoff::Backoff;
@@ -87,7 +87,6 @@ pub struct PeerLink<T, R> {
     /// The optional kinds that the peer has refused on this connection.
     pub(super) refused_kinds: Vec<Kind>,
     pub(super) actions: VecDeque<LinkAction<T, R>>,
-    pub(super) counters: LinkCounters,
 }
 
 impl<T: Copy, R> PeerLink<T, R> {
@@ -108,7 +107,6 @@ impl<T: Copy, R> PeerLink<T, R> {
             optional_kind: |_| None,
             refused_kinds: Vec::new(),
             actions: VecDeque::new(),
-            counters: LinkCounters::default(),
         }
     }
 
@@ -169,17 +167,7 @@ impl<T: Copy, R> PeerLink<T, R> {
         self.in_flight.late_answers()
     }
 
-    pub fn counters(&self) -> LinkCounters {
-        self.counters
-    }
-
-    /// The QUIC stream of a request in flight. A later request that must not overtake it is sent on the same stream.
-    pub fn stream_of(&self, correlation: CorrelationId) -> Option<StreamSlot> {
-        self.in_flight.get(correlation).map(|sent| sent.stream)
-    }
-
     /// The caller's id for a request in flight.
-    #[doc(hidden)]
     pub fn token_of(&self, correlation: CorrelationId) -> Option<T> {
         self.in_flight.get(correlation).map(|sent| sent.token)
     }
@@ -201,11 +189,6 @@ impl<T: Copy, R> PeerLink<T, R> {
     /// The next action for the driver to carry out. Call until `None` after every input.
     pub fn poll_action(&mut self) -> Option<LinkAction<T, R>> {
         self.actions.pop_front()
-    }
-
-    #[deprecated(since = "0.2.0", note = "use `poll_action`")]
-    pub fn has_actions(&self) -> bool {
-        !self.actions.is_empty()
     }
 
     /// Dials without a request, unless a connection exists or is being made, or the link is in backoff or shut down.
@@ -251,15 +234,9 @@ impl<T: Copy, R> PeerLink<T, R> {
     pub fn request(&mut self, now: MonoTime, request: Request<T>) {
         let has_room = self.has_room(request.bytes);
         let refusal = match &mut self.state {
-            State::Backoff { until } if now < *until => {
-                self.counters.refused_in_backoff += 1;
-                NotSentCause::Backoff { until: *until }
-            }
+            State::Backoff { until } if now < *until => NotSentCause::Backoff { until: *until },
             State::Draining { .. } | State::Retired => NotSentCause::Draining,
-            _ if !has_room => {
-                self.counters.shed += 1;
-                NotSentCause::InFlightFull
-            }
+            _ if !has_room => NotSentCause::InFlightFull,
             State::Up { used, .. } => {
                 *used = now;
                 return self.transmit(now, request);
@@ -284,29 +261,6 @@ impl<T: Copy, R> PeerLink<T, R> {
             _ => return None,
         }
         self.put_in_flight(now, request)
-    }
-
-    /// [`Self::on_answer`] without the queue of actions, for an [`Answer::PublishOk`] on the present connection. If `read`
-    /// accepts the publish's token, the publish is done, and gets no `Done` action. With `None` nothing has changed.
-    #[inline]
-    pub fn try_finish_publish<U>(
-        &mut self,
-        now: MonoTime,
-        correlation: CorrelationId,
-        read: impl FnOnce(T) -> Option<U>,
-    ) -> Option<U> {
-        let State::Up { used, .. } = &mut self.state else {
-            return None;
-        };
-        let sent = *self.in_flight.get(correlation)?;
-        if sent.family != Family::Publish || !self.actions.is_empty() {
-            return None;
-        }
-        let token = read(sent.token)?;
-        *used = now;
-        self.in_flight.take(correlation);
-        self.streams.remove(sent.stream, sent.bytes);
-        Some(token)
     }
 
     /// The QUIC handshake is complete and stream 0 is open. Sends `Hello`; the link is up only after `HelloOk`.
@@ -495,7 +449,7 @@ mod tests {
         link.on_answer(epoch, now, HELLO_CORRELATION, Answer::HelloOk { node_id });
         while link.poll_action().is_some() {}
 
-        let first = link.try_transmit(now, &publish).unwrap().correlation;
+        assert!(link.try_transmit(now, &publish).is_some());
         assert_eq!(
             link.try_transmit(now, &request(2, Family::Publish, u32::MAX)),
             None
@@ -503,15 +457,10 @@ mod tests {
 
         link.request(now, request(3, Family::ReplicateRecords, 100));
         assert_eq!(link.try_transmit(now, &publish), None);
-        assert_eq!(link.try_finish_publish(now, first, Some), None);
-        let Some(LinkAction::Transmit { correlation, .. }) = link.poll_action() else {
-            panic!("nothing was transmitted");
-        };
-        assert_eq!(link.try_finish_publish(now, correlation, Some), None);
-        assert_eq!(link.try_finish_publish(now, first, |_| None::<u32>), None);
-        assert_eq!(link.try_finish_publish(now, first, Some), Some(1));
-        assert_eq!(link.try_finish_publish(now, first, Some), None);
-        assert_eq!(link.in_flight(), 1);
-        assert!(link.poll_action().is_none());
+        assert!(matches!(
+            link.poll_action(),
+            Some(LinkAction::Transmit { token: 3, .. })
+        ));
+        assert_eq!(link.in_flight(), 2);
     }
 }

@@ -73,7 +73,7 @@ pub struct Request<T> {
     pub token: T,
     pub family: Family,
     /// Whether a forwarded request is to carry the client's credential. The link omits the credential for a peer that
-    /// knows only the older message without one.
+    /// is a foreign one that knows only the message without one.
     pub kind: ForwardKind,
     /// Size of the encoded frame.
     pub bytes: u32,
@@ -196,20 +196,4 @@ felix_uring_protocol::named_enum! {
     }
     /// The phase's name as written in status reports.
     pub const fn name;
-}
-
-/// Counts of a link's connections and failed requests, for metrics.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct LinkCounters {
-    pub dials: u64,
-    pub came_up: u64,
-    pub never_up: u64,
-    /// How many of the `never_up` failures were a refused certificate or node id, on either side.
-    pub identity_refused: u64,
-    pub lost: u64,
-    /// Requests refused because of the in-flight bounds.
-    pub shed: u64,
-    /// Requests refused while the link was waiting to redial.
-    pub refused_in_backoff: u64,
-    pub timeouts: u64,
 }

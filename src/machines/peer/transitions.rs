@@ -37,7 +37,6 @@ impl<T: Copy, R> PeerLink<T, R> {
         self.epoch = ConnectionEpoch(self.epoch.0.wrapping_add(1));
         self.legacy_only = false;
         self.refused_kinds.clear();
-        self.counters.dials += 1;
         self.state = State::Connecting {
             deadline: now + self.limits.connect_timeout,
         };
@@ -63,7 +62,6 @@ impl<T: Copy, R> PeerLink<T, R> {
                 kind,
             }),
             None => {
-                self.counters.shed += 1;
                 self.not_sent(token, self.kind_of(&request), NotSentCause::InFlightFull);
             }
         }
@@ -106,7 +104,6 @@ impl<T: Copy, R> PeerLink<T, R> {
         match step {
             DiallerStep::Wait => {}
             DiallerStep::Up => {
-                self.counters.came_up += 1;
                 self.state = State::Up {
                     since: now,
                     used: now,
@@ -217,7 +214,6 @@ impl<T: Copy, R> PeerLink<T, R> {
         cause: CloseCause,
         unknown: UnknownCause,
     ) {
-        self.counters.lost += 1;
         let unknown_requests = self.in_flight.len();
         self.fail_in_flight(unknown);
         let until = match cause.severity() {
@@ -236,8 +232,6 @@ impl<T: Copy, R> PeerLink<T, R> {
             self.close(LinkClose::GreetingFailed);
         }
         let severity = failure.severity();
-        self.counters.never_up += 1;
-        self.counters.identity_refused += u64::from(severity == Severity::Refused);
         let until = self.backoff.on_failure(now, severity);
         self.state = State::Backoff { until };
         self.actions
@@ -291,7 +285,6 @@ impl<T: Copy, R> PeerLink<T, R> {
             }
             let expired = self.in_flight.expire(now).next();
             if let Some((_, sent)) = expired {
-                self.counters.timeouts += 1;
                 self.end_unknown(sent, UnknownCause::Timeout);
             }
         }

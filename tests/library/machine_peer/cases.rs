@@ -31,7 +31,6 @@ fn a_certificate_refused_after_the_handshake_is_not_sent_and_waits_long() {
             CloseCause::CertificateRefused
         ))]
     );
-    assert_eq!(pair.link.counters().identity_refused, 1);
     for _ in 0..70 {
         pair.wait(Duration::from_millis(100));
         let token = pair.request();
@@ -164,7 +163,6 @@ fn the_bounds_shed_at_once() {
     let third = pair.request();
     let full = SendResult::NotSent(NotSentCause::InFlightFull);
     assert_eq!(pair.result(third), Some(&full));
-    assert_eq!(pair.link.counters().shed, 1);
 
     let mut pair = Pair::up(LinkLimits {
         in_flight_bytes: 1000,

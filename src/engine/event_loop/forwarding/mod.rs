@@ -383,7 +383,7 @@ impl Forwards {
         }
     }
 
-    /// The owner does not know kind 34. A get does without the version; a conditional write has no older form.
+    /// The owner does not know kind 34. A get does without the version; a conditional write has no other form.
     fn handle_unversioned_owner(
         &mut self,
         cx: &mut Context<impl Host>,

@@ -48,10 +48,6 @@ impl StreamSession {
                 (RefusedFrame::Request, refusal)
             }
             Incoming::Unreadable { why } => (RefusedFrame::Request, client_code::invalid(why)),
-            Incoming::Unframeable => {
-                self.end();
-                return Verdict::Dropped;
-            }
         };
         let verdict = refused(what, &refusal);
         self.refuse_and_end(refusal);
@@ -71,10 +67,6 @@ impl StreamSession {
                     frame_too_large(self.frame_limit_bytes),
                 );
                 self.refuse_publish(PublishReply::Binary { request_id }, refusal)
-            }
-            Incoming::Unframeable => {
-                self.end();
-                Verdict::Dropped
             }
             _ if self.direction == StreamDirection::FromClient => {
                 self.refuse_rest("only publishes are taken here")

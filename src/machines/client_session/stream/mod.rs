@@ -337,18 +337,6 @@ impl StreamSession {
         count
     }
 
-    /// [`Self::settle_stored`], which returns whether it has appended to `acks`.
-    #[deprecated(since = "0.4.0", note = "use `settle_stored`")]
-    pub fn settle_into(
-        &mut self,
-        id: OwedId,
-        (first_offset, owner): (Option<Offset>, Option<&ShardOwner>),
-        acks: &mut BytesMut,
-    ) -> bool {
-        let owner = owner.cloned().map(Arc::new);
-        self.settle_stored(id, first_offset, owner.as_ref(), acks) > 0
-    }
-
     fn put_ack(
         &self,
         reply: PublishReply,
