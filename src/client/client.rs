@@ -269,7 +269,8 @@ impl Client {
                 subscription_id: None,
                 start: Some(start),
                 shard: Some(shard),
-                queue_capacity: None
+                queue_capacity: None,
+                end: None
             }
         );
         // The wait for earlier subscriptions has no limit: their answers queue behind the events of a backlog.

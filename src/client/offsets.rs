@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 
-use felix_uring_protocol::wire::client::Message;
-use felix_uring_protocol::wire::client::later::{self, LogStart, LogStartView};
-use felix_uring_protocol::wire::client::messages::{StreamRead, StreamRecord, StreamRecords};
+use felix_uring_protocol::wire::client::messages::{
+    LogStart, LogStartView, StreamRead, StreamRecord, StreamRecords,
+};
 
 use crate::{Attempt, Client, Connection, Fault, Outage, encode, request};
 
@@ -117,10 +117,7 @@ impl Client {
                 request_id: 0
             }
         );
-        match self
-            .call(shard, &later::wrap(LogStart::TYPE, &request))
-            .await
-        {
+        match self.call(shard, &request).await {
             Err(Fault::Unsupported) => Ok(LogStartView {
                 offset: self.nearest(shard, 0).await?,
                 complete_from_micros: u64::MAX,

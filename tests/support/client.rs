@@ -168,6 +168,7 @@ pub fn subscribe_frame(stream: &str, start: StartAt) -> Bytes {
         start: Some(start),
         shard: None,
         queue_capacity: None,
+        end: None,
     })
     .expect("a frame")
 }

@@ -2,11 +2,10 @@
 
 use felix_uring::wire::client::messages::{
     GroupAck, GroupDeadLetter, GroupDeadLetters, GroupDelete, GroupDescribe, GroupDiscard,
-    GroupExtend, GroupInfo, GroupNack, GroupPoll, GroupRecord, GroupRedrive, GroupSeek, Message,
-    StartAt,
+    GroupExtend, GroupInfo, GroupNack, GroupPoll, GroupRecord, GroupRedrive, GroupSeek, GroupSkip,
+    Message, StartAt,
 };
 use felix_uring::wire::client::{Answer, RetryClass, encode_message};
-use felix_uring_protocol::wire::client::later::{self, GroupSkip};
 use felix_uring_server::local_cluster::{NAMESPACE, TENANT};
 
 use super::brokers::Brokers;
@@ -189,7 +188,7 @@ impl GroupClient {
     /// Finishes any record without delivering it.
     pub async fn skip(&mut self, offset: u64) -> Result<(), Refused> {
         let request = request!(self, GroupSkip { offset: offset });
-        settled(self.ask(&later::wrap(GroupSkip::TYPE, &request)).await)
+        settled(self.ask(&request).await)
     }
 
     /// Removes a record from the group's dead letters without delivering it again.

@@ -53,6 +53,7 @@ impl FelixNames {
             start: Some(start),
             shard: Some(shard),
             queue_capacity: None,
+            end: None,
         }
     }
 }

@@ -4,8 +4,7 @@ use std::str::FromStr;
 
 use felix_uring_client::{Client, Fault};
 use felix_uring_protocol::units::seconds_with_unit;
-use felix_uring_protocol::wire::client::Message;
-use felix_uring_protocol::wire::client::later::{self, ClockReading, ClockRequest};
+use felix_uring_protocol::wire::client::messages::{ClockReading, ClockRequest};
 
 use super::Result;
 use super::position::Position;
@@ -60,7 +59,7 @@ impl PositionOrAge {
 }
 
 async fn brokers_time_us(client: &Client, shard: u32) -> Result<Option<u64>> {
-    let request = later::wrap(ClockRequest::TYPE, &ClockRequest::default());
+    let request = ClockRequest { request_id: 0 };
     match client.call::<ClockReading>(shard, &request).await {
         Ok(reading) => Ok(Some(reading.now_micros)),
         Err(Fault::Unsupported) => {

@@ -5,11 +5,11 @@ use std::io::Write;
 
 use clap::{Args, Subcommand};
 use felix_uring_client::{Client, request};
-use felix_uring_protocol::wire::client::later::{self, CountedGroup, CountedGroupPage, GroupList};
+use felix_uring_protocol::wire::client::ErrorCode;
 use felix_uring_protocol::wire::client::messages::{
-    GroupDelete, GroupDeleted, GroupDescribe, GroupInfo, GroupPosition, GroupSeek, StartAt,
+    GroupDelete, GroupDeleted, GroupDescribe, GroupInfo, GroupList, GroupPage, GroupPosition,
+    GroupSeek, ListedGroup, StartAt,
 };
-use felix_uring_protocol::wire::client::{ErrorCode, Message};
 use serde::Serialize;
 use serde_json::json;
 
@@ -142,7 +142,7 @@ pub(super) async fn describe(client: &Client, shard: u32, group: &str) -> Result
     client.call(shard, &request).await.map_err(lookup_error)
 }
 
-async fn page_after(client: &Client, shard: u32, after: String) -> Result<CountedGroupPage> {
+async fn page_after(client: &Client, shard: u32, after: String) -> Result<GroupPage> {
     let request = request!(
         client,
         GroupList {
@@ -152,11 +152,10 @@ async fn page_after(client: &Client, shard: u32, after: String) -> Result<Counte
             request_id: 0
         }
     );
-    let request = later::wrap(GroupList::TYPE, &request);
     Ok(client.call(shard, &request).await?)
 }
 
-pub(super) async fn groups_of(client: &Client, shard: u32) -> Result<Vec<CountedGroup>> {
+pub(super) async fn groups_of(client: &Client, shard: u32) -> Result<Vec<ListedGroup>> {
     let (mut groups, mut next) = (Vec::new(), Some(String::new()));
     while let Some(after) = next {
         let page = page_after(client, shard, after).await?;
@@ -181,7 +180,7 @@ pub(super) async fn count_redriven(
 }
 
 /// The group as the shard lists it, if the shard has it.
-async fn find_listed(client: &Client, shard: u32, group: &str) -> Result<Option<CountedGroup>> {
+async fn find_listed(client: &Client, shard: u32, group: &str) -> Result<Option<ListedGroup>> {
     // A prefix of the name sorts before it, and after most other names.
     let mut after = group.to_owned();
     after.pop();
@@ -214,8 +213,6 @@ struct Total {
     lag: u64,
     dead_letters: u64,
     lost: u64,
-    /// A broker of an earlier release has not counted its dead letters.
-    is_uncounted: bool,
     /// The sum of [`unread_lag`] of those shards.
     unread_lag: u64,
 }
@@ -238,17 +235,15 @@ async fn list(client: &Client, shard: Option<u32>) -> Result<Output> {
             let total = totals.entry(listed.group).or_default();
             total.shards += 1;
             total.lag += listed.lag;
-            total.dead_letters += listed.dead_letters.unwrap_or(0);
+            total.dead_letters += listed.dead_letters;
             total.lost += listed.lost;
-            total.is_uncounted |= listed.dead_letters.is_none();
             total.unread_lag += unread_lag;
         }
     }
     let whole_stream: u64 = unread_lags.iter().sum();
     let row = |(group, total): (String, Total)| {
         let lag = total.lag + (whole_stream - total.unread_lag);
-        let dead_letters = (!total.is_uncounted).then_some(total.dead_letters);
-        json!({ "group": group, "shards": total.shards, "lag": lag, "dead_letters": dead_letters, "lost": total.lost })
+        json!({ "group": group, "shards": total.shards, "lag": lag, "dead_letters": total.dead_letters, "lost": total.lost })
     };
     let rows = Vec::from_iter(totals.into_iter().map(row));
     Ok((

@@ -5,11 +5,11 @@ use std::io::Write;
 
 use clap::{ArgGroup, Args};
 use felix_uring_client::{Client, Connection, Fault, Lookup, Outage, request};
-use felix_uring_protocol::wire::client::later::{self, GroupSkip};
+use felix_uring_protocol::wire::client::ErrorCode;
 use felix_uring_protocol::wire::client::messages::{
-    CacheOk, GroupDeadLetterList, GroupDeadLetters, GroupDiscard, GroupRedrive, StreamRecord,
+    CacheOk, GroupDeadLetterList, GroupDeadLetters, GroupDiscard, GroupRedrive, GroupSkip,
+    StreamRecord,
 };
-use felix_uring_protocol::wire::client::{ErrorCode, Message};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 
@@ -275,7 +275,6 @@ impl Chosen {
                 request_id: 0
             }
         );
-        let request = later::wrap(GroupSkip::TYPE, &request);
         match client.call::<CacheOk>(shard, &request).await {
             Ok(_) => Ok(()),
             Err(Fault::Unsupported) => Err(CommandError::failed(format!(

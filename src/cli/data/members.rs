@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use felix_uring_client::{Client, Fault, request};
-use felix_uring_protocol::wire::client::Message;
 use felix_uring_protocol::wire::client::group_status::{GroupStatus, GroupStatusView};
-use felix_uring_protocol::wire::client::later;
 use serde_json::{Value, json};
 
 use super::Result;
@@ -45,7 +43,6 @@ pub(super) async fn ask_status(
             request_id: 0
         }
     );
-    let request = later::wrap(GroupStatus::TYPE, &request);
     match client.call(shard, &request).await {
         Ok(status) => Ok(Some(status)),
         Err(Fault::Unsupported) => Ok(None),

@@ -7,8 +7,9 @@ use std::io::Write;
 use clap::Args;
 use felix_uring_catalog::policy::format_time;
 use felix_uring_client::{Client, request};
-use felix_uring_protocol::wire::client::later::{self, FullDiskTrimOk, TrimBefore};
-use felix_uring_protocol::wire::client::messages::{GroupDeadLetterList, GroupDeadLetters};
+use felix_uring_protocol::wire::client::messages::{
+    GroupDeadLetterList, GroupDeadLetters, Trim as TrimRequest, TrimOk,
+};
 use felix_uring_server::logging::one_line;
 use serde::Serialize;
 use serde_json::json;
@@ -110,7 +111,7 @@ impl Trim {
 }
 
 /// Says what else keeps the segments of the leaders whose disks are full.
-fn full_disk_warning(answers: &[FullDiskTrimOk]) -> Option<String> {
+fn full_disk_warning(answers: &[TrimOk]) -> Option<String> {
     // Shards on one core report the same bytes, so they must not be added up.
     let mut most_bytes = BTreeMap::new();
     for holder in answers.iter().flat_map(|answer| &answer.full_disk_held_by) {
@@ -154,11 +155,11 @@ impl Cut {
         self.before > self.oldest
     }
 
-    async fn apply(&self, client: &Client) -> Result<FullDiskTrimOk> {
+    async fn apply(&self, client: &Client) -> Result<TrimOk> {
         let Self { shard, before, .. } = *self;
         let request = request!(
             client,
-            TrimBefore {
+            TrimRequest {
                 stream,
                 shard,
                 before,
@@ -167,9 +168,7 @@ impl Cut {
                 request_id: 0
             }
         );
-        Ok(client
-            .call(shard, &later::wrap(later::TRIM, &request))
-            .await?)
+        Ok(client.call(shard, &request).await?)
     }
 
     async fn loss_of(&self, client: &Client, group: &str) -> Result<Loss> {

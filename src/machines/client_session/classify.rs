@@ -2,9 +2,8 @@
 //!
 //! Every request type of the client protocol is listed here.
 
-use felix_uring_protocol::wire::client::later::{GroupProbe, Inbound};
 use felix_uring_protocol::wire::client::{
-    AckRequest, ClientOffer, FrameError, Message, Oversize, ProducerSequence, Request, ToBroker,
+    AckRequest, ClientOffer, FrameError, Oversize, ProducerSequence, Request, ToBroker,
 };
 
 /// The form in which a publish is answered.
@@ -62,16 +61,8 @@ pub enum Incoming {
     },
 }
 
-/// Classifies any frame that the broker serves.
-#[inline]
-pub fn classify_inbound(frame: &Inbound) -> Incoming {
-    match frame {
-        Inbound::Base(frame) => classify(frame),
-        Inbound::Later(_) => Incoming::Request(Requested::OneShotAtLeader),
-    }
-}
-
 /// Classifies a decoded frame.
+#[inline]
 pub fn classify(frame: &ToBroker) -> Incoming {
     match frame {
         ToBroker::Publish(batch) => classify_publish(batch.producer, batch.ack),
@@ -137,11 +128,18 @@ fn classify_request(request: &Request) -> Incoming {
         | Request::GroupRedrive(_)
         | Request::GroupSeek(_)
         | Request::GroupDescribe(_)
-        | Request::GroupDelete(_) => Incoming::Request(Requested::OneShotAtLeader),
+        | Request::GroupDelete(_)
+        | Request::TrimBefore(_)
+        | Request::Trim(_)
+        | Request::GroupList(_)
+        | Request::GroupRelease(_)
+        | Request::GroupSkip(_)
+        | Request::GroupProbe(_)
+        | Request::GroupDefaults(_)
+        | Request::GroupStatus(_)
+        | Request::LogStart(_)
+        | Request::ClockRequest(_) => Incoming::Request(Requested::OneShotAtLeader),
         Request::PublishWidth(_) => Incoming::Width,
-        Request::Extension(extension) if extension.name == GroupProbe::TYPE => {
-            Incoming::Request(Requested::OneShotAtLeader)
-        }
         Request::Extension(extension) => Incoming::Unserved {
             request_type: request.type_name().to_owned(),
             extension: Some(extension.name.clone()),

@@ -18,8 +18,8 @@ mod widths;
 
 pub use cache_routes::CacheRoutes;
 pub use classify::{
-    Incoming, PublishReply, Requested, classify, classify_error, classify_inbound,
-    classify_oversize, classify_oversize_beyond, classify_publish,
+    Incoming, PublishReply, Requested, classify, classify_error, classify_oversize,
+    classify_oversize_beyond, classify_publish,
 };
 pub use connection::{ConnectionClose, ConnectionSession};
 pub use isolation::{Isolation, IsolationDetector};

@@ -55,6 +55,7 @@ pub fn cursor_error(refusal: StartRefusal) -> Option<Answer> {
         reason,
         requested: requested.0,
         available: available.0,
+        trim_headers: None,
     }))
 }
 

@@ -225,7 +225,7 @@ impl Run<'_> {
         let body = json!({"tenant_id": tenant, "namespace": namespace, "stream": stream, "shard": 0, "before": trimmer.requested, "request_id": 0});
         let request = match self.choices.chance(300) {
             true => {
-                json!({"type": "extension", "name": felix_uring_protocol::wire::client::later::TRIM, "body": body})
+                json!({"type": "extension", "name": "felix-uring.trim", "body": body})
             }
             false => {
                 json!({"type": "stream_read", "shard": 0, "from": trimmer.floor.saturating_sub(1), "request_id": 0})

@@ -10,9 +10,8 @@ use std::time::{Duration, Instant};
 
 use felix_uring_client::{Attempt, Connection, Fault, Lookup, Outage, encode, request};
 use felix_uring_protocol::wire::client::Message;
-use felix_uring_protocol::wire::client::later::{self, GroupProbe};
 use felix_uring_protocol::wire::client::messages::{
-    GroupInfo, GroupPoll, GroupRecord, GroupRecords,
+    GroupInfo, GroupPoll, GroupProbe, GroupRecord, GroupRecords,
 };
 use futures_util::future::join;
 
@@ -195,8 +194,7 @@ impl Worker<'_> {
 
     async fn probe(&self, broker: &Connection, shard: u32, may_retry: bool) -> Attempt<Vec<Job>> {
         let probe = GroupProbe::in_place_of(self.poll_request(shard, 1), may_retry);
-        let request = later::wrap(GroupProbe::TYPE, &probe);
-        match self.claim(broker, shard, &request).await {
+        match self.claim(broker, shard, &probe).await {
             // At a broker before 0.6.0, the worker polls once it may retry.
             Err(Fault::Unsupported) => Ok(Vec::new()),
             claimed => claimed,

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use felix_uring_client::{Attempt, Client, Fault, request};
 use felix_uring_machines::group::GroupLimits;
-use felix_uring_protocol::wire::client::Message;
-use felix_uring_protocol::wire::client::later::{self, GroupDefaults, GroupDefaultsView};
-use felix_uring_protocol::wire::client::messages::{GroupDescribe, GroupInfo};
+use felix_uring_protocol::wire::client::messages::{
+    GroupDefaults, GroupDefaultsView, GroupDescribe, GroupInfo,
+};
 
 use super::Worker;
 use super::claims::{Finished, Outcome, Retry};
@@ -45,12 +45,19 @@ pub(in crate::data) async fn ask_defaults(
     shard: u32,
 ) -> Attempt<GroupDefaultsView> {
     let name = &client.name;
-    let query = GroupDefaults::of_group(name.namespace.as_str(), name.name.as_str(), group);
-    let request = later::wrap(GroupDefaults::TYPE, &query);
-    match client.call(shard, &request).await {
+    let query = GroupDefaults {
+        namespace: name.namespace.to_string(),
+        stream: name.name.to_string(),
+        group: group.to_owned(),
+        request_id: 0,
+    };
+    match client.call(shard, &query).await {
         Err(Fault::Unsupported) => {
             let visibility_ms = GroupLimits::default().claim.as_millis() as u64;
-            Ok(GroupDefaultsView::new(visibility_ms, 0))
+            Ok(GroupDefaultsView {
+                visibility_ms,
+                ..GroupDefaultsView::default()
+            })
         }
         answer => answer,
     }
@@ -153,9 +160,11 @@ mod tests {
         let seconds = Duration::from_secs;
         let usual = Retry::AtLeast(Duration::ZERO);
         let outage = Retry::AtLeast(seconds(9));
-        let mut defaults = GroupDefaultsView::new(0, 0);
-        defaults.retry_delays_ms = vec![2000, 30_000];
-        defaults.max_attempts = Some(5);
+        let defaults = GroupDefaultsView {
+            retry_delays_ms: vec![2000, 30_000],
+            max_attempts: Some(5),
+            ..GroupDefaultsView::default()
+        };
         for (own, attempts, expected) in [
             (usual, 1, Retry::ByStream(seconds(2))),
             (usual, 4, Retry::ByStream(seconds(30))),

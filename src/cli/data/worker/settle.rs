@@ -5,11 +5,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use felix_uring_client::{Attempt, Connection, Fault, Outage, encode, request};
-use felix_uring_protocol::wire::client::later::{self, GroupRelease};
+use felix_uring_protocol::wire::client::ErrorCode;
 use felix_uring_protocol::wire::client::messages::{
-    CacheOk, GroupAck, GroupExtend, GroupExtended, GroupNack,
+    CacheOk, GroupAck, GroupExtend, GroupExtended, GroupNack, GroupRelease,
 };
-use felix_uring_protocol::wire::client::{ErrorCode, Message};
 
 use super::claims::{Claim, Finished, Outcome, Retry};
 use super::{TICK, Worker};
@@ -122,7 +121,7 @@ impl Worker<'_> {
         );
         if finished.outcome == Outcome::Unused && can_release {
             let release = GroupRelease::in_place_of(nack);
-            return encode(&later::wrap(GroupRelease::TYPE, &release));
+            return encode(&release);
         }
         encode(&nack)
     }

@@ -14,10 +14,9 @@ use felix_uring_machines::stream::{CommitRecord, Label, StateAt, TimeSearch, int
 use felix_uring_machines::subscription::StartRefusal;
 use felix_uring_protocol::ids::Offset;
 use felix_uring_protocol::limits::USUAL_ANSWER_BYTES;
-use felix_uring_protocol::wire::client::later::{LogStart, LogStartView};
 use felix_uring_protocol::wire::client::messages::{
-    Commit, CommitOk, OffsetValue, PublishOk, PublishRefused, RefusedReason, StateChange,
-    StateValue, StreamRecord, StreamRecords,
+    Commit, CommitOk, LogStart, LogStartView, OffsetValue, PublishOk, PublishRefused,
+    RefusedReason, StateChange, StateValue, StreamRecord, StreamRecords,
 };
 use felix_uring_protocol::wire::client::{Answer, Blob, Refusal, Request};
 use felix_uring_protocol::wire::internal::RecordRole;
@@ -225,7 +224,7 @@ impl<H: Host> Stream<'_, H> {
             let failure = reply.err().unwrap_or(Failure::NotReady);
             return self.refuse(Requested::OneShotAtLeader, failure.to_client(false));
         };
-        self.answer_later(&LogStartView {
+        self.answer(LogStartView {
             offset: base,
             complete_from_micros: complete_from_us,
             request_id,

@@ -17,15 +17,11 @@ use felix_uring_machines::group::{
 use felix_uring_protocol::limits::{
     MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES, USUAL_ANSWER_BYTES,
 };
-use felix_uring_protocol::wire::client::later::{
-    CountedGroupPage, GroupDefaults, GroupDefaultsView, GroupList, GroupProbe, GroupRelease,
-    GroupSkip,
-};
 use felix_uring_protocol::wire::client::messages::{
-    CacheOk, GroupDeadLetterList, GroupDeleted, GroupExtended, GroupInfo, GroupPosition,
-    GroupRecord, GroupRecords, StartAt,
+    CacheOk, GroupDeadLetterList, GroupDefaults, GroupDefaultsView, GroupDeleted, GroupExtended,
+    GroupInfo, GroupList, GroupPage, GroupPosition, GroupRecord, GroupRecords, StartAt,
 };
-use felix_uring_protocol::wire::client::{Answer, Blob, Features, Message, Refusal, Request};
+use felix_uring_protocol::wire::client::{Answer, Blob, Features, Refusal, Request};
 
 use super::Clients;
 use super::answers::Parked;
@@ -123,17 +119,23 @@ impl Parsed {
                 parsed!(m, GroupManage, GroupOp::Seek { to, if_new })
             }
             Request::GroupDelete(m) => parsed!(m, GroupManage, GroupOp::Delete),
-            Request::Extension(extension) if extension.name == GroupProbe::TYPE => {
-                let request = GroupProbe::of_extension(extension)
-                    .map_err(|malformed| invalid(malformed.to_string()))?;
-                let probe = if request.may_retry {
+            Request::GroupProbe(m) => {
+                let probe = if m.may_retry {
                     Probe::LeastFailed
                 } else {
                     Probe::Untried
                 };
-                let visibility = Duration::from_millis(request.visibility_ms);
-                parsed!(request, GroupConsume, GroupOp::Probe { probe, visibility })
+                let visibility = Duration::from_millis(m.visibility_ms);
+                parsed!(m, GroupConsume, GroupOp::Probe { probe, visibility })
             }
+            Request::GroupRelease(m) => {
+                let release = GroupOp::Release {
+                    offset: m.offset,
+                    attempts: m.attempts,
+                };
+                parsed!(m, GroupConsume, release)
+            }
+            Request::GroupSkip(m) => parsed!(m, GroupManage, GroupOp::Skip { offset: m.offset }),
             _ => return Err(invalid("not a group request")),
         };
         Ok(parsed)
@@ -169,72 +171,6 @@ impl<H: Host> Stream<'_, H> {
         request: Request,
     ) -> Result<(), Refusal> {
         let m = Parsed::of(request, &identity.grant.sub, self.conn.serial)?;
-        self.start_group(routes, identity, class, m)
-    }
-
-    pub(super) fn release_claim(
-        &mut self,
-        routes: &RouteTable,
-        identity: &Identity,
-        m: GroupRelease,
-    ) -> Result<(), Refusal> {
-        let release = GroupOp::Release {
-            offset: m.offset,
-            attempts: m.attempts,
-        };
-        let parsed = parsed!(m, GroupConsume, release);
-        self.start_group(routes, identity, Requested::OneShotAtLeader, parsed)
-    }
-
-    pub(super) fn skip_record(
-        &mut self,
-        routes: &RouteTable,
-        identity: &Identity,
-        m: GroupSkip,
-    ) -> Result<(), Refusal> {
-        let parsed = parsed!(m, GroupManage, GroupOp::Skip { offset: m.offset });
-        self.start_group(routes, identity, Requested::OneShotAtLeader, parsed)
-    }
-
-    pub(super) fn answer_group_defaults(
-        &mut self,
-        routes: &RouteTable,
-        identity: &Identity,
-        query: &GroupDefaults,
-    ) -> Result<(), Refusal> {
-        let millis = |time: Duration| time.as_millis() as u64;
-        let limits = &self.cx.settings.groups;
-        let mut view = GroupDefaultsView::new(millis(limits.claim), query.request_id);
-        if !query.stream.is_empty() {
-            let tenant = identity.grant.tenant.as_str();
-            let resource = Resource::Group {
-                tenant,
-                namespace: &query.namespace,
-                stream: &query.stream,
-                group: &query.group,
-            };
-            identity.authorize(Action::GroupConsume, resource)?;
-            let route = found(routes.stream(tenant, &query.namespace, &query.stream))?;
-            let shard = &shard_at(route, 0)?.shard_id;
-            let queue = queue_of(routes.catalog(), shard);
-            view.visibility_ms = millis(queue.visibility_timeout.unwrap_or(limits.claim));
-            view.max_attempts = queue.max_attempts.or(Some(limits.attempts));
-            let retry_delays = limits.retry_delays_of(queue);
-            view.retry_delays_ms = retry_delays.iter().copied().map(millis).collect();
-            view.ordered = queue.order == GroupOrder::Shard;
-            view.kept = self.cx.is_in_backlog(shard, query.group.as_str());
-        }
-        self.answer_later(&view);
-        Ok(())
-    }
-
-    fn start_group(
-        &mut self,
-        routes: &RouteTable,
-        identity: &Identity,
-        class: Requested,
-        m: Parsed,
-    ) -> Result<(), Refusal> {
         let resource = Resource::Group {
             tenant: &m.tenant_id,
             namespace: &m.namespace,
@@ -271,6 +207,42 @@ impl<H: Host> Stream<'_, H> {
             },
             taken_at: self.cx.now,
         }));
+        Ok(())
+    }
+
+    pub(super) fn answer_group_defaults(
+        &mut self,
+        routes: &RouteTable,
+        identity: &Identity,
+        query: &GroupDefaults,
+    ) -> Result<(), Refusal> {
+        let millis = |time: Duration| time.as_millis() as u64;
+        let limits = &self.cx.settings.groups;
+        let mut view = GroupDefaultsView {
+            visibility_ms: millis(limits.claim),
+            request_id: query.request_id,
+            ..GroupDefaultsView::default()
+        };
+        if !query.stream.is_empty() {
+            let tenant = identity.grant.tenant.as_str();
+            let resource = Resource::Group {
+                tenant,
+                namespace: &query.namespace,
+                stream: &query.stream,
+                group: &query.group,
+            };
+            identity.authorize(Action::GroupConsume, resource)?;
+            let route = found(routes.stream(tenant, &query.namespace, &query.stream))?;
+            let shard = &shard_at(route, 0)?.shard_id;
+            let queue = queue_of(routes.catalog(), shard);
+            view.visibility_ms = millis(queue.visibility_timeout.unwrap_or(limits.claim));
+            view.max_attempts = queue.max_attempts.or(Some(limits.attempts));
+            let retry_delays = limits.retry_delays_of(queue);
+            view.retry_delays_ms = retry_delays.iter().copied().map(millis).collect();
+            view.ordered = queue.order == GroupOrder::Shard;
+            view.kept = self.cx.is_in_backlog(shard, query.group.as_str());
+        }
+        self.answer(view);
         Ok(())
     }
 
@@ -318,7 +290,11 @@ impl<H: Host> Stream<'_, H> {
             };
             who.is_some_and(|who| who.grant.allows(Action::GroupConsume, &resource))
         });
-        self.answer_later(&CountedGroupPage::new(groups, next, request.request_id));
+        self.answer(GroupPage {
+            groups,
+            next,
+            request_id: request.request_id,
+        });
     }
 
     pub(super) fn send_group(&mut self, taken: Box<ClientGroup>) {

@@ -78,6 +78,6 @@ impl<H: Host> Stream<'_, H> {
             }
         }
         view.request_id = request.request_id;
-        self.answer_later(&*view);
+        self.answer(*view);
     }
 }

@@ -9,8 +9,7 @@ use std::time::Duration;
 use felix_uring_catalog::{NameMap, RouteTable, ShardRoute};
 use felix_uring_machines::MonoTime;
 use felix_uring_protocol::ids::{Generation, ShardId};
-use felix_uring_protocol::wire::client::later::{GroupProbe, Inbound, LaterRequest};
-use felix_uring_protocol::wire::client::{Message, Request, ToBroker};
+use felix_uring_protocol::wire::client::{Request, ToBroker};
 
 use super::at_leader::Address;
 use super::held::HoldCause;
@@ -57,9 +56,9 @@ impl<H: Host> Stream<'_, H> {
     /// Returns the request, unless it has to wait for a hand-over.
     pub(super) fn pass_hand_over(
         &mut self,
-        message: Inbound,
+        message: ToBroker,
         frame_bytes: usize,
-    ) -> Option<Inbound> {
+    ) -> Option<ToBroker> {
         let identity = self.state.identity.as_ref();
         let shard = shard_at_leader(&self.cx.routes, &message).filter(|shard| {
             identity.is_some_and(|who| who.grant.tenant == shard.shard_id.tenant)
@@ -98,7 +97,7 @@ impl<H: Host> Stream<'_, H> {
 }
 
 /// The shard of a request that other brokers than its leader redirect. `None` for other requests and unknown shards.
-fn shard_at_leader<'r>(routes: &'r RouteTable, message: &Inbound) -> Option<&'r ShardRoute> {
+fn shard_at_leader<'r>(routes: &'r RouteTable, message: &ToBroker) -> Option<&'r ShardRoute> {
     macro_rules! numbered {
         ($m:expr) => {
             numbered!($m, $m.shard)
@@ -110,39 +109,31 @@ fn shard_at_leader<'r>(routes: &'r RouteTable, message: &Inbound) -> Option<&'r 
                 .get($shard as usize)
         };
     }
-    match message {
-        Inbound::Base(ToBroker::Publish(_)) => None,
-        Inbound::Base(ToBroker::Request(request)) => match request {
-            Request::Subscribe(m) => numbered!(m, m.shard.unwrap_or(0)),
-            Request::CacheWatch(m) => watched_shard(routes, m).ok(),
-            Request::GroupPoll(m) => numbered!(m),
-            Request::GroupAck(m) => numbered!(m),
-            Request::GroupNack(m) => numbered!(m),
-            Request::GroupExtend(m) => numbered!(m),
-            Request::GroupDeadLetter(m) => numbered!(m),
-            Request::GroupDeadLetters(m) => numbered!(m),
-            Request::GroupDiscard(m) => numbered!(m),
-            Request::GroupRedrive(m) => numbered!(m),
-            Request::GroupSeek(m) => numbered!(m),
-            Request::GroupDescribe(m) => numbered!(m),
-            Request::GroupDelete(m) => numbered!(m),
-            Request::Extension(extension) if extension.name == GroupProbe::TYPE => {
-                let probe = GroupProbe::of_extension(extension.clone()).ok()?;
-                numbered!(probe)
-            }
-            other => Address::of(other)?.0.shard(routes).ok(),
-        },
-        Inbound::Later(request) => match request {
-            LaterRequest::SubscribeUntil { subscribe: m, .. } => {
-                numbered!(m, m.shard.unwrap_or(0))
-            }
-            LaterRequest::TrimBefore(m) | LaterRequest::Trim(m) => numbered!(m),
-            LaterRequest::GroupList(m) => numbered!(m),
-            LaterRequest::LogStart(m) => numbered!(m),
-            LaterRequest::GroupRelease(m) => numbered!(m),
-            LaterRequest::GroupSkip(m) => numbered!(m),
-            LaterRequest::GroupStatus(m) => numbered!(m),
-            LaterRequest::Clock(_) | LaterRequest::GroupDefaults(_) => None,
-        },
+    let ToBroker::Request(request) = message else {
+        return None;
+    };
+    match request {
+        Request::Subscribe(m) => numbered!(m, m.shard.unwrap_or(0)),
+        Request::CacheWatch(m) => watched_shard(routes, m).ok(),
+        Request::GroupPoll(m) => numbered!(m),
+        Request::GroupAck(m) => numbered!(m),
+        Request::GroupNack(m) => numbered!(m),
+        Request::GroupExtend(m) => numbered!(m),
+        Request::GroupDeadLetter(m) => numbered!(m),
+        Request::GroupDeadLetters(m) => numbered!(m),
+        Request::GroupDiscard(m) => numbered!(m),
+        Request::GroupRedrive(m) => numbered!(m),
+        Request::GroupSeek(m) => numbered!(m),
+        Request::GroupDescribe(m) => numbered!(m),
+        Request::GroupDelete(m) => numbered!(m),
+        Request::GroupProbe(m) => numbered!(m),
+        Request::GroupList(m) => numbered!(m),
+        Request::GroupRelease(m) => numbered!(m),
+        Request::GroupSkip(m) => numbered!(m),
+        Request::GroupStatus(m) => numbered!(m),
+        Request::TrimBefore(m) => numbered!(m),
+        Request::Trim(m) => numbered!(m),
+        Request::LogStart(m) => numbered!(m),
+        other => Address::of(other)?.0.shard(routes).ok(),
     }
 }

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::wire::client::later::Inbound;
+use felix_uring_protocol::wire::client::ToBroker;
 
 use super::stream::Stream;
 use crate::event_loop::host::Host;
 
 pub(super) struct Held {
-    message: Inbound,
+    message: ToBroker,
     pub cause: HoldCause,
     /// The request and what was read behind it. These bytes count as in flight on the connection.
     bytes: usize,
@@ -24,7 +24,7 @@ pub(super) enum HoldCause {
 }
 
 impl<H: Host> Stream<'_, H> {
-    pub(super) fn hold(&mut self, message: Inbound, frame_bytes: usize, cause: HoldCause) {
+    pub(super) fn hold(&mut self, message: ToBroker, frame_bytes: usize, cause: HoldCause) {
         let bytes = frame_bytes + self.state.unread_bytes();
         self.conn.in_flight_bytes += bytes;
         self.state.held = Some(Box::new(Held {
@@ -41,7 +41,7 @@ impl<H: Host> Stream<'_, H> {
     }
 
     /// The request that has waited, once its turn has come.
-    pub(super) fn take_released(&mut self) -> Option<Inbound> {
+    pub(super) fn take_released(&mut self) -> Option<ToBroker> {
         let is_released = self.state.held.as_ref()?.is_released;
         let held = is_released.then(|| self.drop_held())??;
         if let HoldCause::Quota { frame_bytes } = held.cause {

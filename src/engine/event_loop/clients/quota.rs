@@ -10,8 +10,7 @@ use std::sync::Arc;
 use felix_uring_catalog::RouteTable;
 use felix_uring_machines::quota::Direction;
 use felix_uring_protocol::ids::{ShardId, ShardKind, TenantId};
-use felix_uring_protocol::wire::client::later::{GroupProbe, Inbound};
-use felix_uring_protocol::wire::client::{ErrorCode, Message, Refusal, Request, ToBroker};
+use felix_uring_protocol::wire::client::{ErrorCode, Refusal, Request, ToBroker};
 
 use super::Clients;
 use super::held::HoldCause;
@@ -55,7 +54,7 @@ impl<H: Host> Stream<'_, H> {
 
     /// Returns the request, unless it has to wait for a rate.
     #[cold]
-    pub(super) fn pass_quota(&mut self, message: Inbound, frame_bytes: usize) -> Option<Inbound> {
+    pub(super) fn pass_quota(&mut self, message: ToBroker, frame_bytes: usize) -> Option<ToBroker> {
         let meter = self.state.quota.meter.clone();
         let waits_for = limited_by(&message).zip(meter);
         let waits_for =
@@ -70,7 +69,7 @@ impl<H: Host> Stream<'_, H> {
         None
     }
 
-    pub(super) fn charge_request(&mut self, message: &Inbound, frame_bytes: usize) {
+    pub(super) fn charge_request(&mut self, message: &ToBroker, frame_bytes: usize) {
         let meter = self.state.quota.meter.as_ref();
         let meter = meter.filter(|_| self.cx.meters.sample.is_some());
         self.state.quota.sampled =
@@ -164,10 +163,7 @@ pub(super) fn stores_more(request: &Request) -> bool {
     )
 }
 
-fn limited_by(message: &Inbound) -> Option<Direction> {
-    let Inbound::Base(message) = message else {
-        return None;
-    };
+fn limited_by(message: &ToBroker) -> Option<Direction> {
     match message {
         ToBroker::Publish(_) => Some(Direction::In),
         ToBroker::Request(
@@ -175,21 +171,16 @@ fn limited_by(message: &Inbound) -> Option<Direction> {
             | Request::CounterGet(_)
             | Request::StateGet(_)
             | Request::StreamRead(_)
-            | Request::GroupPoll(_),
+            | Request::GroupPoll(_)
+            | Request::GroupProbe(_),
         ) => Some(Direction::Out),
-        ToBroker::Request(Request::Extension(extension)) if extension.name == GroupProbe::TYPE => {
-            Some(Direction::Out)
-        }
         ToBroker::Request(request) => stores_more(request).then_some(Direction::In),
     }
 }
 
 /// The first shard of the stream or cache whose data a request carries or asks for.
-fn subject_of(message: &Inbound, tenant: &TenantId, routes: &RouteTable) -> Option<Arc<ShardId>> {
+fn subject_of(message: &ToBroker, tenant: &TenantId, routes: &RouteTable) -> Option<Arc<ShardId>> {
     use ShardKind::{Cache, Stream};
-    let Inbound::Base(message) = message else {
-        return None;
-    };
     let (kind, namespace, name): (_, &str, &str) = match message {
         ToBroker::Publish(m) => (Stream, &m.namespace, &m.stream),
         ToBroker::Request(request) => match request {

@@ -10,14 +10,13 @@ use felix_uring_machines::convert::PeerReply;
 use felix_uring_machines::forward::ForwardOp;
 use felix_uring_machines::outcome::{IndeterminateCause, Target, UnknownCause};
 use felix_uring_machines::ownership::{Load, LocalRoute, RouteRefusal, route_local};
-use felix_uring_protocol::ids::Offset;
-use felix_uring_protocol::wire::client::later::{ClockReading, DurableShardsView, LaterRequest};
 use felix_uring_protocol::wire::client::messages::{
-    BrokerAddress, CacheShardsView, OwnedKind, ProducerInitOk, RoutingMode, ShardOwnerView,
-    ShardOwnersView, StreamShards, StreamShardsView, TopologyView,
+    BrokerAddress, CacheShardsView, ClockReading, OwnedKind, ProducerInitOk, RoutingMode,
+    ShardOwnerView, ShardOwnersView, StreamShards, StreamShardsView, TopologyView,
 };
 use felix_uring_protocol::wire::client::{ErrorCode, Features, Refusal, Request, ShardOwner};
 use felix_uring_protocol::wire::routing::Routing;
+use serde_json::json;
 
 use super::Router;
 use super::auth::Identity;
@@ -28,40 +27,6 @@ use crate::event_loop::host::Host;
 use crate::event_loop::internal_fault::internal_fault;
 
 impl<H: Host> Stream<'_, H> {
-    pub(super) fn serve_later(
-        &mut self,
-        identity: &Identity,
-        request: LaterRequest,
-    ) -> Result<(), Refusal> {
-        let routes = &*Arc::clone(&self.cx.routes);
-        match request {
-            LaterRequest::Clock(request) => {
-                let reading = ClockReading::new(&request, self.cx.agreed.steady_us());
-                self.answer_later(&reading);
-                Ok(())
-            }
-            LaterRequest::TrimBefore(trim) if trim.expected_offset.is_none() => {
-                Err(invalid("a trim needs expected_offset"))
-            }
-            LaterRequest::TrimBefore(trim) | LaterRequest::Trim(trim) => {
-                self.trim(routes, identity, &trim);
-                Ok(())
-            }
-            LaterRequest::GroupList(list) => self.list_groups(routes, identity, list),
-            LaterRequest::LogStart(query) => self.ask_log_start(routes, identity, &query),
-            LaterRequest::SubscribeUntil { subscribe, end } => {
-                let class = Requested::OneShotAtLeader;
-                self.subscribe(routes, identity, class, &subscribe, Some(Offset(end)))
-            }
-            LaterRequest::GroupRelease(claim) => self.release_claim(routes, identity, claim),
-            LaterRequest::GroupSkip(skip) => self.skip_record(routes, identity, skip),
-            LaterRequest::GroupStatus(query) => self.ask_group_status(routes, identity, &query),
-            LaterRequest::GroupDefaults(query) => {
-                self.answer_group_defaults(routes, identity, &query)
-            }
-        }
-    }
-
     /// Any request but a publish.
     pub(super) fn serve(
         &mut self,
@@ -71,7 +36,9 @@ impl<H: Host> Stream<'_, H> {
         request: Request,
     ) -> Result<(), Refusal> {
         let tenant = identity.grant.tenant.as_str();
-        if request.scope_tenant().is_some_and(|it| it != tenant) {
+        // A trim checks its own permission, because its refusals leave the QUIC stream open.
+        let is_trim = matches!(request, Request::Trim(_) | Request::TrimBefore(_));
+        if !is_trim && request.scope_tenant().is_some_and(|it| it != tenant) {
             return Err(of_route_refusal(RouteRefusal::Forbidden));
         }
         let routes = &*Arc::clone(&self.cx.routes);
@@ -118,7 +85,7 @@ impl<H: Host> Stream<'_, H> {
                     request_id: m.request_id,
                 });
             }
-            Request::Subscribe(m) => self.subscribe(routes, identity, class, &m, None)?,
+            Request::Subscribe(m) => self.subscribe(routes, identity, class, &m)?,
             Request::CacheWatch(m) => self.watch(routes, identity, class, &m)?,
             Request::ProducerInit(m) => {
                 let (request_id, producer_id) = (m.request_id, self.cx.host.random_u64());
@@ -129,6 +96,19 @@ impl<H: Host> Stream<'_, H> {
             }
             Request::ShardInspect(m) => self.inspect_shard(routes, identity, &m)?,
             Request::SubscriptionsList(m) => self.list_subscriptions(routes, identity, m)?,
+            Request::ClockRequest(m) => self.answer(ClockReading {
+                now_micros: self.cx.agreed.steady_us(),
+                request_id: m.request_id,
+            }),
+            Request::TrimBefore(m) if m.expected_offset.is_none() => {
+                return Err(invalid("a trim needs expected_offset"));
+            }
+            Request::TrimBefore(m) => self.trim(routes, identity, &m.into()),
+            Request::Trim(m) => self.trim(routes, identity, &m),
+            Request::LogStart(m) => self.ask_log_start(routes, identity, &m)?,
+            Request::GroupList(m) => self.list_groups(routes, identity, m)?,
+            Request::GroupStatus(m) => self.ask_group_status(routes, identity, &m)?,
+            Request::GroupDefaults(m) => self.answer_group_defaults(routes, identity, &m)?,
             Request::PublishIf(_)
             | Request::Commit(_)
             | Request::StateGet(_)
@@ -142,19 +122,24 @@ impl<H: Host> Stream<'_, H> {
 
     fn describe_stream(&mut self, routes: &RouteTable, request: &StreamShards) {
         let route = routes.stream(&request.tenant_id, &request.namespace, &request.stream);
-        let view = StreamShardsView {
+        let offered = self.state.session.offer().features();
+        // This broker acknowledges only what is written and synced, so streams differ only in their copies.
+        let durability = |route| {
+            let copies = if acks_from_quorum(routes, route) {
+                "quorum"
+            } else {
+                "leader"
+            };
+            json!({"ack_at": "write", "copies": copies, "fsync": "on_commit"})
+        };
+        self.answer(StreamShardsView {
             shards: route.map_or(0, |route| route.shards.len() as u32),
             request_id: request.request_id,
             routing: route.and_then(route_mode),
-        };
-        let offered = self.state.session.offer().features();
-        match route.filter(|_| offered.contains(Features::ACK_DURABILITY)) {
-            Some(route) => self.answer_later(&DurableShardsView::new(
-                view,
-                acks_from_quorum(routes, route),
-            )),
-            None => self.answer(view),
-        }
+            ack_durability: route
+                .filter(|_| offered.contains(Features::ACK_DURABILITY))
+                .map(durability),
+        });
     }
 
     /// Notes the shard count a client routes keys by. There is no answer; a wrong one fails its publishes.

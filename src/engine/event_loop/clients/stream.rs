@@ -6,18 +6,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use felix_uring_machines::client_session::{
     DeclaredWidths, Incoming, RefusedFrame, Reply, Requested, StreamAction, StreamDirection,
-    StreamSession, Verdict, classify_error, classify_inbound, classify_oversize_beyond,
-    classify_publish, session_with_frame_limit,
+    StreamSession, Verdict, classify, classify_error, classify_oversize_beyond, classify_publish,
+    session_with_frame_limit,
 };
 use felix_uring_machines::quota::Direction;
 use felix_uring_machines::scheduler::Activity;
 use felix_uring_protocol::limits::Limit;
-use felix_uring_protocol::wire::client::later::Inbound;
 use felix_uring_protocol::wire::client::publish::PublishView;
 use felix_uring_protocol::wire::client::{
     Answer, EncodeError, ErrorCode, FatalReason, FrameError, FrameReader, HEADER_BYTES,
-    HeaderError, Layout, Message, ReadEvent, ReadLimits, Refusal, ToBroker, WireCode,
-    encode_message,
+    HeaderError, Layout, ReadEvent, ReadLimits, Refusal, ToBroker, WireCode,
 };
 
 use super::acks::count_refused_frame;
@@ -165,12 +163,7 @@ impl<H: Host> Stream<'_, H> {
             let Some(message) = self.take_released() else {
                 return false;
             };
-            self.handle_message(
-                router,
-                &mut batches,
-                classify_inbound(&message),
-                Some(message),
-            );
+            self.handle_message(router, &mut batches, classify(&message), Some(message));
             self.run_actions();
         }
         let mut frames = 0;
@@ -245,7 +238,7 @@ impl<H: Host> Stream<'_, H> {
             ReadEvent::Frame(frame) => {
                 frame_bytes += frame.body.len();
                 self.cx.metrics.client_frames_in.inc();
-                Inbound::decode(frame).map_err(|it| (frame_fault(&it), classify_error(&it)))
+                ToBroker::decode(frame).map_err(|it| (frame_fault(&it), classify_error(&it)))
             }
             ReadEvent::Oversize(oversize) => {
                 let limit = self.cx.settings.max_client_frame_bytes;
@@ -270,7 +263,7 @@ impl<H: Host> Stream<'_, H> {
         };
         let (incoming, message) = match decoded {
             Ok(message) => match self.pass_hand_over(message, frame_bytes) {
-                Some(message) => (classify_inbound(&message), Some(message)),
+                Some(message) => (classify(&message), Some(message)),
                 None => return,
             },
             Err((fault, incoming)) => {
@@ -286,7 +279,7 @@ impl<H: Host> Stream<'_, H> {
         router: &mut Router<'_>,
         batches: &mut OpenBatches<'_>,
         incoming: Incoming,
-        message: Option<Inbound>,
+        message: Option<ToBroker>,
     ) {
         let class = match incoming {
             Incoming::Request(class) => class,
@@ -296,10 +289,8 @@ impl<H: Host> Stream<'_, H> {
         match (verdict, message, self.state.identity.clone()) {
             (Verdict::Dropped, ..) => {}
             (Verdict::Refused(what, code), ..) => self.note_refused(what, code),
-            (Verdict::Authenticate, Some(Inbound::Base(ToBroker::Request(it))), _) => {
-                self.authenticate(&it)
-            }
-            (Verdict::Publish(owed), Some(Inbound::Base(mut message)), Some(who)) => {
+            (Verdict::Authenticate, Some(ToBroker::Request(it)), _) => self.authenticate(&it),
+            (Verdict::Publish(owed), Some(mut message), Some(who)) => {
                 let is_acked = is_acked(&message);
                 self.publish(
                     router,
@@ -310,7 +301,7 @@ impl<H: Host> Stream<'_, H> {
                     Publish::of(&mut message),
                 )
             }
-            (Verdict::Serve, Some(Inbound::Base(ToBroker::Request(it))), Some(who)) => {
+            (Verdict::Serve, Some(ToBroker::Request(it)), Some(who)) => {
                 // A request must not overtake the publishes before it.
                 self.submit_batches(router, batches);
                 let is_write = stores_more(&it);
@@ -322,15 +313,7 @@ impl<H: Host> Stream<'_, H> {
                     self.refuse(class, refusal);
                 }
             }
-            (Verdict::Serve, Some(Inbound::Later(request)), Some(who)) => {
-                self.submit_batches(router, batches);
-                if let Err(refusal) = self.serve_later(&who, request) {
-                    self.refuse(class, refusal);
-                }
-            }
-            (Verdict::Declare, Some(Inbound::Base(ToBroker::Request(it))), Some(who)) => {
-                self.declare(&who, it)
-            }
+            (Verdict::Declare, Some(ToBroker::Request(it)), Some(who)) => self.declare(&who, it),
             _ => self.end_for_fault("a frame was judged as one of another kind"),
         }
     }
@@ -417,17 +400,6 @@ impl<H: Host> Stream<'_, H> {
 
     pub(super) fn answer(&mut self, answer: impl Into<Answer>) {
         self.state.session.answer(answer.into());
-    }
-
-    /// Answers with a message of [`later`].
-    pub(super) fn answer_later(&mut self, answer: &impl Message) {
-        if self.state.session.can_answer() {
-            let frame = encode_message(answer);
-            let bytes = frame.as_ref().map_or(0, Bytes::len);
-            self.cx.count_unread(self.id, self.conn.usage.tenant, bytes);
-            send(self.cx, self.id, frame);
-        }
-        self.state.session.on_answered();
     }
 
     pub(super) fn refuse(&mut self, class: Requested, refusal: Refusal) {

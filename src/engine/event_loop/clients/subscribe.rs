@@ -80,8 +80,8 @@ impl<H: Host> Stream<'_, H> {
         identity: &Identity,
         class: Requested,
         m: &Subscribe,
-        end: Option<Offset>,
     ) -> Result<(), Refusal> {
+        let end = m.end.map(Offset);
         if end.is_some() && !self.state.session.offer().may_send(Flags::EVENT_OFFSETS) {
             return Err(invalid(
                 "a subscription with an end needs event offsets; offer the flag 0x0020",

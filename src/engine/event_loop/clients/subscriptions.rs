@@ -25,7 +25,7 @@ use felix_uring_machines::subscription::{
 use felix_uring_protocol::ids::{Generation, Offset, ShardId};
 use felix_uring_protocol::limits::SNAPSHOT_KEYS_PER_CORE;
 use felix_uring_protocol::wire::client::answers::{ErrorAnswer, SubscriptionLagged};
-use felix_uring_protocol::wire::client::later::SubscriptionEnded;
+use felix_uring_protocol::wire::client::messages::SubscriptionEnded;
 use felix_uring_protocol::wire::client::{Answer, ClientOffer, Features, Flags, encode_message};
 
 use super::access::refusal_of;
@@ -649,7 +649,10 @@ impl Subscriber {
         send(
             cx,
             self.events,
-            encode_message(&SubscriptionEnded::new(self.id, end.0)),
+            encode_message(&SubscriptionEnded {
+                subscription_id: self.id,
+                end: end.0,
+            }),
         );
         // An error means that the stream is gone already.
         let _ = cx.pump.finish(self.events.0, self.events.1);

@@ -10,10 +10,9 @@ use felix_uring_machines::client_session::Requested;
 use felix_uring_machines::ownership::RouteRefusal;
 use felix_uring_machines::stream::MAX_TRIM_NOTE_BYTES;
 use felix_uring_protocol::ids::{ShardId, ShardKind};
-use felix_uring_protocol::wire::client::later::{
-    DiskHolder, FullDiskTrimOk, NotedCursorError, TrimBefore,
+use felix_uring_protocol::wire::client::messages::{
+    CursorErrorReason, DiskHolder, PublishErrorAnswer, Trim, TrimOk,
 };
-use felix_uring_protocol::wire::client::messages::{CursorErrorReason, PublishErrorAnswer};
 use felix_uring_protocol::wire::client::{Answer, Blob, ErrorCode, Features, Refusal, WireCode};
 
 use super::auth::Identity;
@@ -27,7 +26,7 @@ use crate::event_loop::internal_fault::internal_fault;
 use crate::shared::space::LISTED_HOLDERS;
 
 impl<H: Host> Stream<'_, H> {
-    pub(super) fn trim(&mut self, routes: &RouteTable, identity: &Identity, request: &TrimBefore) {
+    pub(super) fn trim(&mut self, routes: &RouteTable, identity: &Identity, request: &Trim) {
         if let Err(refusal) = self.submit_trim(routes, identity, request) {
             self.refuse_trim(request.request_id, refusal);
         }
@@ -37,7 +36,7 @@ impl<H: Host> Stream<'_, H> {
         &mut self,
         routes: &RouteTable,
         identity: &Identity,
-        m: &TrimBefore,
+        m: &Trim,
     ) -> Result<(), Refusal> {
         if !identity
             .issue
@@ -70,9 +69,12 @@ impl<H: Host> Stream<'_, H> {
         let request_id = request.request_id;
         let refusal = match reply {
             Ok(Response::Stream(StreamReply::Trim(TrimReply::Done { offset, oldest }))) => {
-                let held_by = self.holders_of_full_disk(request);
-                let answer = FullDiskTrimOk::new(request_id, offset, oldest, held_by);
-                return self.answer_later(&answer);
+                return self.answer(TrimOk {
+                    request_id,
+                    offset,
+                    oldest,
+                    full_disk_held_by: self.holders_of_full_disk(request),
+                });
             }
             Ok(Response::Stream(StreamReply::Mismatch { tail })) => {
                 return self.answer(super::at_leader::mismatch(request_id, tail));
@@ -129,13 +131,19 @@ impl<H: Host> Stream<'_, H> {
                 continue;
             }
             if listed.len() < LISTED_HOLDERS && may_read(&holder.shard) {
-                listed.push(DiskHolder::new(Some(holder.name()), holder.bytes));
+                listed.push(DiskHolder {
+                    name: Some(holder.name()),
+                    bytes: holder.bytes,
+                });
             } else {
                 unnamed_bytes += holder.bytes;
             }
         }
         if unnamed_bytes > 0 {
-            listed.push(DiskHolder::new(None, unnamed_bytes));
+            listed.push(DiskHolder {
+                name: None,
+                bytes: unnamed_bytes,
+            });
         }
         listed
     }
@@ -150,25 +158,19 @@ impl<H: Host> Stream<'_, H> {
     }
 
     /// Answers a reader, with the trim's note if its offset is too old and it reads notes.
-    pub(super) fn answer_noted(&mut self, answer: Answer, note: Option<Bytes>) {
+    pub(super) fn answer_noted(&mut self, mut answer: Answer, note: Option<Bytes>) {
         let reads_notes = self
             .state
             .session
             .offer()
             .features()
             .contains(Features::HEAD_TRIM);
-        match (answer, note) {
-            (Answer::SubscribeCursorError(it), Some(note))
-                if reads_notes && it.reason == CursorErrorReason::TooOld =>
-            {
-                self.answer_later(&NotedCursorError {
-                    reason: it.reason,
-                    requested: it.requested,
-                    available: it.available,
-                    trim_headers: Blob(note),
-                })
-            }
-            (answer, _) => self.answer(answer),
+        if let Answer::SubscribeCursorError(error) = &mut answer
+            && reads_notes
+            && error.reason == CursorErrorReason::TooOld
+        {
+            error.trim_headers = note.map(Blob);
         }
+        self.answer(answer);
     }
 }

@@ -16,9 +16,8 @@ use felix_uring_machines::replication::{ReplicaLogKey, ReplicateAnswer, Replicat
 use felix_uring_machines::stream::{Produced, Sequenced, StateAt};
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use felix_uring_protocol::wire::client::group_status::GroupStatusView;
-use felix_uring_protocol::wire::client::later::CountedGroup;
 use felix_uring_protocol::wire::client::messages::{
-    InspectedSubscription, ShardInspection, SubscriptionCursor, SubscriptionFilter,
+    InspectedSubscription, ListedGroup, ShardInspection, SubscriptionCursor, SubscriptionFilter,
 };
 use felix_uring_protocol::wire::internal::{
     BackupAnswer, BackupRequest, BatchAnswer, BatchInFrame, FetchAnswer, FetchRequest, Payloads,
@@ -320,7 +319,7 @@ pub enum Response {
     Cache(CacheReply),
     Group(Result<GroupReply, GroupRefusal>),
     /// With the name after which more follow.
-    Groups(Vec<CountedGroup>, Option<String>),
+    Groups(Vec<ListedGroup>, Option<String>),
     Replicated(ReplicateAnswer),
     /// In the order of the request's batches.
     ReplicatedAll(Vec<BatchAnswer>),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use felix_uring_machines::group::stored::StoredGroup;
 use felix_uring_protocol::ids::ShardId;
-use felix_uring_protocol::wire::client::later::CountedGroup;
+use felix_uring_protocol::wire::client::messages::ListedGroup;
 use storage_uring::LogRef;
 
 use super::stored::{led_stream, load_logs, logs_of, stream_groups};
@@ -114,14 +114,16 @@ impl Groups {
         page.truncate(PAGE_GROUPS);
         let listed = |name| {
             let group = logs.group(name);
-            let mut listed = CountedGroup::new(name, group.lag(), group.dead_letters());
-            listed.redriven = group.redriven();
             // A group in memory may not have stored its count yet.
             let running = self.shards.get(shard).and_then(|groups| groups.get(name));
             let in_memory = running.map(|running| running.machine.lost_below(logs.readable.start));
-            listed.lost =
-                in_memory.unwrap_or_else(|| group.lost()) + self.losses.of_unread(log, name);
-            listed
+            ListedGroup {
+                group: name.to_owned(),
+                lag: group.lag(),
+                dead_letters: group.dead_letters(),
+                redriven: group.redriven(),
+                lost: in_memory.unwrap_or_else(|| group.lost()) + self.losses.of_unread(log, name),
+            }
         };
         Ok(Response::Groups(
             page.into_iter().map(listed).collect(),

@@ -40,7 +40,9 @@ impl Groups {
         let limit = settings.max_backlog_bytes;
         let rewind = rewind_to.zip(limit).filter(|_| is_kept);
         GroupStatusView {
-            oldest_claim: activity.oldest_claim.map(|claim| claim_view(now, &claim)),
+            oldest_claim: activity
+                .oldest_claim
+                .map(|claim| Box::new(claim_view(now, &claim))),
             next_retry: activity.next_retry.map(|(at, offset)| RetryView {
                 offset,
                 in_ms: millis(now, at),

@@ -8,6 +8,8 @@ use std::borrow::Cow;
 use serde::{Deserialize, Serialize};
 
 use super::blob::Blob;
+use super::extensions::{ClockReading, DiskHolder, GroupDefaultsView, GroupPage, LogStartView};
+use super::group_status::GroupStatusView;
 use super::inspect::{ShardInspectInfo, SubscriptionsListInfo};
 use super::messages::{message, message_enum};
 use super::refusal::{ErrorDetail, Refusal, RetryClass, WireCode};
@@ -154,11 +156,12 @@ message! {
     "topology_view" TopologyView { brokers: Vec<BrokerAddress>, }
 }
 message! {
-    /// The width of a stream; 0 is an unknown stream.
+    /// The width of a stream, and what its acknowledgements mean; 0 is an unknown stream.
     "stream_shards_view" StreamShardsView {
         shards: u32,
         request_id: u64,
         routing?: RoutingMode,
+        ack_durability?: serde_json::Value,
     }
 }
 message! {
@@ -179,11 +182,12 @@ message! {
     }
 }
 message! {
-    /// The position cannot be served.
+    /// The position cannot be served. `trim_headers` is the note of the trim that has passed it.
     "subscribe_cursor_error" SubscribeCursorError {
         reason: CursorErrorReason,
         requested: u64,
         available: u64,
+        trim_headers?: Blob,
     }
 }
 message! {
@@ -327,6 +331,23 @@ message! {
     /// The offset of a time; absent when no record is that young.
     "offset_value" OffsetValue { offset?: u64, request_id: u64, }
 }
+message! {
+    /// Every event below the subscription's `end` has been delivered.
+    "subscription_ended" SubscriptionEnded {
+        subscription_id: u64,
+        end: u64,
+    }
+}
+message! {
+    /// The trim is committed. There is no `offset` if the floor was that high already. `full_disk_held_by` is empty
+    /// unless the leader can create no segment.
+    "trim_ok" TrimOk {
+        request_id: u64,
+        offset?: u64,
+        oldest: u64,
+        full_disk_held_by~: Vec<DiskHolder>,
+    }
+}
 
 message_enum! {
     /// One message of a broker.
@@ -371,6 +392,13 @@ message_enum! {
         OffsetValue,
         ShardInspectInfo,
         SubscriptionsListInfo,
+        SubscriptionEnded,
+        TrimOk,
+        GroupPage,
+        GroupDefaultsView,
+        GroupStatusView,
+        LogStartView,
+        ClockReading,
     }
 }
 

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use super::messages::message;
 
 message! {
-    /// The body of the extension of this name. With `rewind_to`, it also asks what the shard's backlog would be if the
+    /// Asks for a group's status. With `rewind_to`, it also asks what the shard's backlog would be if the
     /// group stood at that offset.
-    scoped "felix-uring.group_status" GroupStatus {
+    extension scoped "felix-uring.group_status" GroupStatus {
         stream: String,
         shard: u32,
         group: String,
@@ -22,7 +22,7 @@ message! {
     /// The answer to [`GroupStatus`]. The shard's leader knows only of the polls since it loaded the group.
     #[derive(Default)]
     "felix-uring.group_status_view" GroupStatusView {
-        oldest_claim?: ClaimView,
+        oldest_claim?: Box<ClaimView>,
         next_retry?: RetryView,
         waiting_polls: u64,
         last_poll_ms_ago?: u64,

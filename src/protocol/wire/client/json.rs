@@ -193,7 +193,8 @@ enum AnyMessage {
 }
 
 fn read_message(body: &[u8]) -> Result<AnyMessage, Refused> {
-    match Request::decode(body).map_err(refused_json)? {
+    // A tool shows and writes any extension as it is given, whatever a broker would make of its body.
+    match Request::decode_by_type(body).map_err(refused_json)? {
         Request::Unknown { type_name, .. } if Answer::TYPES.contains(&type_name.as_str()) => {
             Answer::decode(body)
                 .map(AnyMessage::Answer)

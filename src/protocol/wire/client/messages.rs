@@ -5,18 +5,19 @@
 //! `type` (and `request_id`, so that a request that cannot be read can still be answered), once into
 //! the message's own type. What comes of it is the same.
 //! Field order is free, unknown fields are ignored, repeated ones are an error. The messages
-//! themselves are in [`super::requests`] and [`super::answers`].
+//! themselves are in [`super::requests`] and [`super::answers`]; this broker's own are in `extensions.rs`.
 
 use std::fmt;
 
 use bytes::Bytes;
-use serde::de::{Error, IgnoredAny, MapAccess, Visitor};
+use serde::de::{DeserializeOwned, Error, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::flags::Flags;
 use super::frame::{EncodeError, FrameHeader, HEADER_BYTES, body_length};
 
 pub use super::answers::*;
+pub use super::extensions::*;
 pub use super::inspect::*;
 pub use super::requests::*;
 
@@ -29,6 +30,8 @@ const MAX_WHY_BYTES: usize = 200;
 pub trait Message: Serialize + Sized {
     /// The value of `type`.
     const TYPE: &'static str;
+    /// Whether it travels as the body of an `extension`, whose name is then [`Self::TYPE`].
+    const IS_EXTENSION: bool = false;
 
     /// The tenant in the message's scope, which must be that of the token.
     fn scope_tenant(&self) -> Option<&str>;
@@ -36,13 +39,20 @@ pub trait Message: Serialize + Sized {
 
 /// Declares a message. `field: T` must be there, `field?: T` is left out when absent,
 /// `field~: T` is left out when zero or false. With `scoped` the message starts with a tenant and
-/// a namespace.
+/// a namespace. With `extension` it is one of this broker's own requests.
 macro_rules! message {
     ($(#[$doc:meta])* $tag:literal $name:ident { $($body:tt)* }) => {
-        message!(@ [$(#[$doc])*] $tag $name plain {} $($body)*);
+        message!(@ [false $(#[$doc])*] $tag $name plain {} $($body)*);
     };
     ($(#[$doc:meta])* scoped $tag:literal $name:ident { $($body:tt)* }) => {
-        message!(@ [$(#[$doc])*] $tag $name scoped { pub tenant_id: String, pub namespace: String, }
+        message!(@ [false $(#[$doc])*] $tag $name scoped { pub tenant_id: String, pub namespace: String, }
+            $($body)*);
+    };
+    ($(#[$doc:meta])* extension $tag:literal $name:ident { $($body:tt)* }) => {
+        message!(@ [true $(#[$doc])*] $tag $name plain {} $($body)*);
+    };
+    ($(#[$doc:meta])* extension scoped $tag:literal $name:ident { $($body:tt)* }) => {
+        message!(@ [true $(#[$doc])*] $tag $name scoped { pub tenant_id: String, pub namespace: String, }
             $($body)*);
     };
     (@ $docs:tt $tag:literal $name:ident $scope:ident { $($done:tt)* }
@@ -61,7 +71,7 @@ macro_rules! message {
                 #[serde(default, skip_serializing_if = "super::messages::is_default")]
                 pub $field: $ty, } $($rest)*);
     };
-    (@ [$($docs:tt)*] $tag:literal $name:ident $scope:ident { $($fields:tt)* }) => {
+    (@ [$is_extension:literal $($docs:tt)*] $tag:literal $name:ident $scope:ident { $($fields:tt)* }) => {
         $($docs)*
         #[derive(Debug, Clone, PartialEq, serde::Serialize, serde::Deserialize)]
         #[serde(tag = "type", rename = $tag)]
@@ -69,6 +79,7 @@ macro_rules! message {
 
         impl $crate::wire::client::messages::Message for $name {
             const TYPE: &'static str = $tag;
+            const IS_EXTENSION: bool = $is_extension;
 
             fn scope_tenant(&self) -> Option<&str> {
                 message!(@tenant self $scope)
@@ -81,11 +92,12 @@ macro_rules! message {
 
 /// Declares the enum of all messages of one direction.
 macro_rules! message_enum {
-    ($(#[$doc:meta])* $enum:ident { $($variant:ident,)* }) => {
+    ($(#[$doc:meta])* $enum:ident { $($variant:ident,)* } $(extensions { $($extension:ident,)* })?) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq)]
         pub enum $enum {
             $($variant($variant),)*
+            $($($extension($extension),)*)?
             /// A message of a later version: well formed, but with a `type` not in this list.
             Unknown { type_name: String, request_id: Option<u64> },
         }
@@ -97,6 +109,22 @@ macro_rules! message_enum {
 
             /// Reads the body of a frame without flags.
             pub fn decode(
+                body: &[u8],
+            ) -> Result<$enum, $crate::wire::client::messages::Malformed> {
+                let message = Self::decode_by_type(body)?;
+                $(if let $enum::Extension(extension) = message {
+                    return match extension.name.as_str() {
+                        $(<$extension as $crate::wire::client::messages::Message>::TYPE => {
+                            extension.read_body().map($enum::$extension)
+                        })*
+                        _ => Ok($enum::Extension(extension)),
+                    };
+                })?
+                Ok(message)
+            }
+
+            /// [`Self::decode`], but the body of every extension stays as it came.
+            pub(super) fn decode_by_type(
                 body: &[u8],
             ) -> Result<$enum, $crate::wire::client::messages::Malformed> {
                 if let Some(message) = Self::decode_plain(body) {
@@ -133,6 +161,9 @@ macro_rules! message_enum {
                     $($enum::$variant(message) => {
                         $crate::wire::client::messages::encode_message(message)
                     })*
+                    $($($enum::$extension(message) => {
+                        $crate::wire::client::messages::encode_message(message)
+                    })*)?
                     $enum::Unknown { .. } => {
                         let why = "a message of an unknown type cannot be written";
                         Err($crate::wire::client::frame::EncodeError::Contradiction(why))
@@ -146,6 +177,7 @@ macro_rules! message_enum {
                     $($enum::$variant(_) => {
                         <$variant as $crate::wire::client::messages::Message>::TYPE
                     })*
+                    $($($enum::$extension(_) => "extension",)*)?
                     $enum::Unknown { type_name, .. } => type_name,
                 }
             }
@@ -156,6 +188,9 @@ macro_rules! message_enum {
                     $($enum::$variant(message) => {
                         $crate::wire::client::messages::Message::scope_tenant(message)
                     })*
+                    $($($enum::$extension(message) => {
+                        $crate::wire::client::messages::Message::scope_tenant(message)
+                    })*)?
                     $enum::Unknown { .. } => None,
                 }
             }
@@ -200,8 +235,26 @@ impl Malformed {
     }
 }
 
+impl Extension {
+    pub(super) fn read_body<M: DeserializeOwned>(self) -> Result<M, Malformed> {
+        serde_json::from_value(self.body.unwrap_or_default()).map_err(|error| Malformed {
+            type_name: Some(self.name),
+            request_id: self.request_id,
+            why: short(error.to_string()),
+        })
+    }
+}
+
+/// An [`Extension`] with a typed body, for writing.
+#[derive(Serialize)]
+#[serde(tag = "type", rename = "extension")]
+struct Wrapped<'a, M> {
+    name: &'static str,
+    body: &'a M,
+}
+
 /// A reader's explanation may quote the body, which may be long.
-pub(super) fn short(mut why: String) -> String {
+fn short(mut why: String) -> String {
     why.truncate(why.floor_char_boundary(MAX_WHY_BYTES));
     why
 }
@@ -211,8 +264,18 @@ pub fn encode_message<M: Message>(message: &M) -> Result<Bytes, EncodeError> {
     // Most answers fit.
     let mut frame = Vec::with_capacity(128);
     frame.extend([0; HEADER_BYTES]);
-    serde_json::to_writer(&mut frame, message)
-        .map_err(|error| EncodeError::Json(error.to_string()))?;
+    let written = if M::IS_EXTENSION {
+        serde_json::to_writer(
+            &mut frame,
+            &Wrapped {
+                name: M::TYPE,
+                body: message,
+            },
+        )
+    } else {
+        serde_json::to_writer(&mut frame, message)
+    };
+    written.map_err(|error| EncodeError::Json(error.to_string()))?;
     with_header(frame)
 }
 

@@ -33,6 +33,25 @@ fn an_unknown_type_is_not_a_malformed_message() {
 }
 
 #[test]
+fn a_known_extension_is_read_and_written_as_its_own_request() {
+    let clock = Request::ClockRequest(ClockRequest { request_id: 7 });
+    let frame = clock.encode().unwrap();
+    let body = &frame[HEADER_BYTES..];
+    assert!(body.starts_with(br#"{"type":"extension","name":"felix-uring.clock","body":{"#));
+    assert_eq!(Request::decode(body), Ok(clock));
+
+    let named = |name| {
+        request(&format!(
+            r#"{{"type":"extension","name":"{name}","request_id":9}}"#
+        ))
+    };
+    assert_eq!(named(ClockRequest::TYPE).unwrap_err().request_id, Some(9));
+    assert!(matches!(named("other"), Ok(Request::Extension(_))));
+    let bare = request(r#"{"type":"felix-uring.clock","request_id":7}"#);
+    assert!(matches!(bare, Ok(Request::Unknown { .. })));
+}
+
+#[test]
 fn a_malformed_request_still_names_itself() {
     let error = request(r#"{"type":"counter_get","request_id":9,"key":1}"#).unwrap_err();
     assert_eq!(error.type_name.as_deref(), Some("counter_get"));

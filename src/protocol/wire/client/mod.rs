@@ -12,6 +12,7 @@ pub mod blob;
 pub mod body;
 mod cache_get;
 pub mod event;
+mod extensions;
 pub mod features;
 pub mod flags;
 pub mod frame;
@@ -19,8 +20,6 @@ pub mod frame;
 pub mod group_status;
 mod inspect;
 pub mod json;
-#[doc(hidden)]
-pub mod later;
 pub mod messages;
 pub mod publish;
 pub mod reader;

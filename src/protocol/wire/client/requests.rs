@@ -6,6 +6,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::blob::Blob;
+use super::extensions::{
+    ClockRequest, GroupDefaults, GroupList, GroupProbe, GroupRelease, GroupSkip, LogStart, Trim,
+};
+use super::group_status::GroupStatus;
 use super::inspect::{ShardInspect, SubscriptionsList};
 use super::messages::{message, message_enum};
 use crate::wire::routing::Routing;
@@ -96,7 +100,7 @@ message! {
     "topology" Topology {}
 }
 message! {
-    /// A request outside the protocol; answered `unsupported` with the name.
+    /// A request outside the protocol that this broker does not know; answered `unsupported` with the name.
     "extension" Extension {
         name: String,
         request_id?: u64,
@@ -177,13 +181,14 @@ message! {
     }
 }
 message! {
-    /// Events of one shard from a position on.
+    /// Events of one shard from a position on, and below `end`.
     scoped "subscribe" Subscribe {
         stream: String,
         subscription_id?: u64,
         start?: StartAt,
         shard?: u32,
         queue_capacity?: u32,
+        end?: u64,
     }
 }
 message! {
@@ -383,6 +388,17 @@ message! {
         stream: String, shard: u32, at_micros: u64, request_id: u64,
     }
 }
+message! {
+    /// Raises a shard's floor, if `expected_offset` is its tail.
+    scoped "trim_before" TrimBefore {
+        stream: String,
+        shard: u32,
+        before: u64,
+        expected_offset?: u64,
+        headers?: Blob,
+        request_id: u64,
+    }
+}
 
 message_enum! {
     /// One request of a client.
@@ -425,6 +441,18 @@ message_enum! {
         OffsetForTime,
         ShardInspect,
         SubscriptionsList,
+        TrimBefore,
+    }
+    extensions {
+        Trim,
+        GroupList,
+        GroupRelease,
+        GroupSkip,
+        GroupProbe,
+        GroupDefaults,
+        GroupStatus,
+        LogStart,
+        ClockRequest,
     }
 }
 
