@@ -57,11 +57,9 @@ pub fn of_route_refusal(refusal: RouteRefusal) -> Refusal {
         }
         RouteRefusal::Forbidden => Refusal::new(ErrorCode::Forbidden, "not allowed"),
         RouteRefusal::Shedding => overloaded("the shard's queue is full"),
-        RouteRefusal::NotAssigned => unavailable("no broker is assigned", "not_assigned"),
         RouteRefusal::NotServing(serving) => match serving {
             Serving::Ready | Serving::Opening => unavailable("the shard is opening", "not_ready"),
             Serving::Fenced => unavailable("the shard is moving", "moving"),
-            Serving::LeaseLapsed => unavailable("the lease has lapsed", "fenced"),
             Serving::StorageFailed => of_append_failure(AppendFailure::LogFailed),
         },
     }
@@ -378,11 +376,6 @@ mod tests {
             (RouteRefusal::Forbidden, "forbidden", None),
             (RouteRefusal::Shedding, "overloaded", None),
             (
-                RouteRefusal::NotAssigned,
-                "shard_unavailable",
-                Some("not_assigned"),
-            ),
-            (
                 RouteRefusal::NotServing(Serving::Opening),
                 "shard_unavailable",
                 Some("not_ready"),
@@ -393,11 +386,6 @@ mod tests {
                 Some("moving"),
             ),
             (
-                RouteRefusal::NotServing(Serving::LeaseLapsed),
-                "shard_unavailable",
-                Some("fenced"),
-            ),
-            (
                 RouteRefusal::NotServing(Serving::StorageFailed),
                 "storage",
                 None,
@@ -405,7 +393,12 @@ mod tests {
         ] {
             let got = summary(&of_route_refusal(refusal));
             assert_eq!((got.0.as_str(), got.2.as_deref()), (code, reason));
-            assert_eq!(got.1, refusal.retry_class(), "{refusal:?}");
+            let class = match code {
+                "not_found" | "overloaded" => RetryClass::RetryAfter,
+                "shard_unavailable" => RetryClass::Retry,
+                _ => RetryClass::Fatal,
+            };
+            assert_eq!(got.1, class, "{refusal:?}");
         }
     }
 }

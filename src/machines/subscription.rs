@@ -80,8 +80,6 @@ pub enum EndReason {
     StoppedByClient,
     /// Records the subscriber had not read were trimmed.
     Lagged,
-    /// The client's credential no longer allows the subscription.
-    Revoked,
     /// The log cannot be read.
     StorageFailed,
     /// The broker is stopping: the connection closes, and the client resumes elsewhere.
@@ -106,7 +104,7 @@ pub enum SubscriptionStep {
     },
     /// Everything readable is delivered: wait for [`Subscription::on_readable`].
     AwaitRecords,
-    /// Too many bytes are in flight to the client to send another batch: wait for [`Subscription::on_taken`].
+    /// Too many bytes are in flight to the client to send another batch: wait for [`Subscription::on_untaken`].
     AwaitRoom,
     /// A fetch is in flight.
     AwaitFetch,
@@ -177,9 +175,6 @@ pub struct Subscription {
     /// The subscriber is throttled by `set_held_back`.
     held_back: bool,
     fetching: bool,
-    /// Whether the subscriber is catching up on stored records.
-    behind: bool,
-    times_fallen_behind: u64,
     end: Option<EndReason>,
     end_reported: bool,
 }
@@ -221,8 +216,6 @@ impl Subscription {
             in_flight_bytes: 0,
             held_back: false,
             fetching: false,
-            behind: next < log.end,
-            times_fallen_behind: 0,
             end: None,
             end_reported: false,
         };
@@ -256,16 +249,6 @@ impl Subscription {
         self.next
     }
 
-    /// Whether the subscriber is catching up on stored records.
-    pub fn is_behind(&self) -> bool {
-        self.behind
-    }
-
-    /// How often the subscriber stopped keeping up.
-    pub fn times_fallen_behind(&self) -> u64 {
-        self.times_fallen_behind
-    }
-
     /// What to do next. `Ended` and each `Fetch` are returned only once; polling again gives `Done` or `AwaitFetch`.
     pub fn poll_step(&mut self) -> SubscriptionStep {
         if let Some(reason) = &self.end {
@@ -281,16 +264,10 @@ impl Subscription {
         if self.fetching {
             return SubscriptionStep::AwaitFetch;
         }
-        let is_at_end = self.next >= self.readable_end;
         if !self.has_room() {
-            if !is_at_end && !self.behind {
-                self.behind = true;
-                self.times_fallen_behind += 1;
-            }
             return SubscriptionStep::AwaitRoom;
         }
-        if is_at_end {
-            self.behind = false;
+        if self.next >= self.readable_end {
             return SubscriptionStep::AwaitRecords;
         }
         self.fetching = true;
@@ -365,11 +342,6 @@ impl Subscription {
 
     pub fn limits(&self) -> SubscriptionLimits {
         self.limits
-    }
-
-    /// QUIC flow control has let `bytes` through, so they no longer count as in flight.
-    pub fn on_taken(&mut self, bytes: usize) {
-        self.in_flight_bytes = self.in_flight_bytes.saturating_sub(bytes);
     }
 
     /// Lowers the bytes in flight to `bytes`, the amount still queued on the subscriber's QUIC stream.

@@ -268,11 +268,6 @@ impl SimCatalog {
                 && shard.stream == s.id.name.as_str()
         })
     }
-
-    pub fn shard_ref(&self, shard: usize, generation: u64) -> ShardRef {
-        let generation = felix_uring_protocol::ids::Generation(generation);
-        ShardRef::of(&self.shards[shard].id, generation).expect("short names")
-    }
 }
 
 pub(super) fn node_index(node: impl ToString) -> usize {

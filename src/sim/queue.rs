@@ -38,14 +38,6 @@ impl<E> Queue<E> {
             .filter(|next| next.key().0 <= end_us)?;
         Some((next.key().0, next.remove()))
     }
-
-    pub fn len(&self) -> usize {
-        self.events.len()
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.events.is_empty()
-    }
 }
 
 #[cfg(test)]
@@ -60,6 +52,6 @@ mod tests {
         }
         let order: Vec<_> = std::iter::from_fn(|| queue.pop()).collect();
         assert_eq!(order, [(1, "a"), (1, "b"), (5, "c"), (5, "d")]);
-        assert!(queue.is_empty());
+        assert!(queue.pop().is_none());
     }
 }

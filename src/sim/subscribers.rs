@@ -17,8 +17,6 @@ use super::world::World;
 pub enum SubscriberEvent {
     /// The subscriber subscribes if it is not connected, and otherwise may disconnect.
     Turn { number: usize },
-    /// Unused: the simulator never schedules this event, and ignores it.
-    Read { number: usize, life: u64 },
     /// The subscriber reads `bytes` bytes of the events sent to it. `life` identifies the connection; if that has
     /// closed, nothing happens.
     Taken {
@@ -77,7 +75,6 @@ impl World {
                 }
                 self.subscriber_event_within(600_000, event);
             }
-            SubscriberEvent::Read { .. } => {}
             SubscriberEvent::Taken {
                 number,
                 life,

@@ -9,15 +9,13 @@ use felix_uring_catalog::auth::{MintRequest, SigningKey, mint};
 use felix_uring_machines::cache::{CacheRequest, Operation};
 use felix_uring_machines::forward::ForwardOp;
 use felix_uring_machines::stream::COMMIT_VERSION;
-use felix_uring_protocol::wire::internal::{Credential, Payloads};
+use felix_uring_protocol::wire::internal::Payloads;
 
 use super::catalog::{Shard, TENANTS};
 use super::core::Work;
 use super::env::{Env, Fault};
 use super::random::Choices;
 
-pub const GOOD_CREDENTIAL: &str = "good";
-const BAD_CREDENTIAL: &str = "bad";
 /// The number of cache keys. Small, so that operations often touch the same key.
 const KEYS: u64 = 4;
 
@@ -96,14 +94,6 @@ impl Request {
             Work::Publish(_) => ForwardOp::Publish,
             Work::Cache(request) => request.forward_op(),
         }
-    }
-
-    pub fn credential(&self) -> Credential {
-        let text = match self.has_good_credential {
-            true => GOOD_CREDENTIAL,
-            false => BAD_CREDENTIAL,
-        };
-        Credential::new(text).expect("a short literal is a credential")
     }
 }
 

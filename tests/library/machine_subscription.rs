@@ -84,7 +84,6 @@ fn start_positions() {
 #[test]
 fn stored_and_new_records_join_without_a_gap() {
     let mut sub = open(StartPosition::Earliest, 0, 3);
-    assert!(sub.is_behind());
     assert_eq!(sub.poll_step(), fetch(0, 3, 40));
     assert_eq!(sub.poll_step(), SubscriptionStep::AwaitFetch);
     sub.on_readable(Offset(5));
@@ -92,7 +91,6 @@ fn stored_and_new_records_join_without_a_gap() {
     assert_eq!(sub.poll_step(), fetch(3, 5, 40));
     assert_eq!(sub.on_records(range(3, 5), 20), SEND);
     assert_eq!(sub.poll_step(), SubscriptionStep::AwaitRecords);
-    assert!(!sub.is_behind());
 }
 
 #[test]
@@ -107,8 +105,7 @@ fn a_slow_subscriber_waits_for_room_and_then_catches_up() {
     for _ in 0..3 {
         assert_eq!(sub.poll_step(), SubscriptionStep::AwaitRoom);
     }
-    assert_eq!((sub.is_behind(), sub.times_fallen_behind()), (true, 1));
-    sub.on_taken(1);
+    sub.on_untaken(60);
     assert_eq!(sub.poll_step(), fetch(2, 10, 40));
 }
 
@@ -120,8 +117,7 @@ fn a_subscriber_without_room_does_not_wait_for_records() {
     sub.on_records(range(0, 1), 400);
     // The subscriber is at the tail but over its limit of bytes in flight, so it waits for room, not for records.
     assert_eq!(sub.poll_step(), SubscriptionStep::AwaitRoom);
-    assert_eq!((sub.is_behind(), sub.times_fallen_behind()), (false, 0));
-    sub.on_taken(400);
+    sub.on_untaken(0);
     assert_eq!(sub.poll_step(), SubscriptionStep::AwaitRecords);
 }
 
@@ -132,7 +128,7 @@ fn one_small_batch_may_be_in_flight_while_others_use_the_whole_budget() {
     assert_eq!(sub.poll_step(), fetch(0, 9, 10));
     sub.on_records(range(0, 1), 10);
     assert_eq!(sub.poll_step(), SubscriptionStep::AwaitRoom);
-    sub.on_taken(9);
+    sub.on_untaken(1);
     assert_eq!(
         sub.poll_step(),
         SubscriptionStep::AwaitRoom,
@@ -178,14 +174,13 @@ fn ends_are_reported_once_with_the_place_to_resume_from() {
         EndReason::ShardMoved { owner },
         EndReason::StreamDeleted,
         EndReason::StoppedByClient,
-        EndReason::Revoked,
         EndReason::StorageFailed,
         EndReason::Draining,
     ] {
         let mut sub = open(StartPosition::At(Offset(4)), 0, 9);
         sub.poll_step();
         sub.end(reason.clone());
-        sub.end(EndReason::Revoked);
+        sub.end(EndReason::Lagged);
         sub.on_trimmed(Offset(8));
         assert_eq!(sub.on_records(range(4, 5), 1), Delivery::Discard);
         let SubscriptionStep::Ended(ended) = sub.poll_step() else {
@@ -257,7 +252,6 @@ fn ends_use_the_message_the_client_reads_and_never_a_clean_end() {
         (moved(), "not_leader"),
         (EndReason::StreamDeleted, "not_found"),
         (EndReason::Lagged, "limit_exceeded"),
-        (EndReason::Revoked, "revoked"),
         (EndReason::StorageFailed, "storage"),
     ] {
         let EventStreamEnd::Message(Answer::ErrorAnswer(error)) = end(reason, &codes_only) else {
@@ -350,7 +344,7 @@ proptest! {
                 Event::Taken(n) => {
                     let taken = usize::from(n).min(outstanding);
                     outstanding -= taken;
-                    sub.on_taken(taken);
+                    sub.on_untaken(outstanding);
                 }
                 Event::FetchNothing => {
                     if let SubscriptionStep::Fetch { from, .. } = sub.poll_step() {

@@ -332,8 +332,7 @@ impl<H: Host> EventLoop<H> {
                 self.restart_waiting_writes();
             }
             Control::Stored(proposal) => self.leader.handle_stored(&mut self.cx, &proposal),
-            Control::Resolved { node, addr } => self.links.handle_resolved(node, vec![addr]),
-            Control::ResolvedAll { node, addrs } => self.links.handle_resolved(node, addrs),
+            Control::Resolved { node, addrs } => self.links.handle_resolved(node, addrs),
             Control::EndLog(why) => self.cx.storage.fail(why),
             Control::Drain => self.begin_drain(),
             Control::Cut => {

@@ -263,11 +263,6 @@ impl Compaction {
         self.live = live;
     }
 
-    /// Where the log will start.
-    pub fn cut(&self) -> u64 {
-        self.cut
-    }
-
     /// The next step. `live_below` counts the live records below the cut, `applied` is the offset after the last
     /// applied record, and `stage` copies a record if it is live. If `live_below` is `None` the in-memory state was
     /// reloaded since the pass began, and the pass ends without trimming.

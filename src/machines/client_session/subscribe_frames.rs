@@ -101,7 +101,6 @@ pub fn event_stream_end(
             "records were trimmed before they were read",
             offer,
         ),
-        EndReason::Revoked => error(ErrorCode::Revoked, "the credential was revoked", offer),
         EndReason::StorageFailed => {
             let refusal = Refusal::new(ErrorCode::Storage, "the log cannot be read")
                 .with_class(RetryClass::Retry);

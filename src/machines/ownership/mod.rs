@@ -13,7 +13,7 @@
 
 use felix_uring_protocol::ids::{Generation, NodeId};
 
-use super::outcome::{PeerCode, RetryClass, Target};
+use super::outcome::{PeerCode, Target};
 
 /// The error detail by which a forwarding broker distinguishes an invalid or expired token from one that
 /// lacks a permission.
@@ -23,11 +23,7 @@ pub(crate) const INVALID_CREDENTIAL: &str = "credential does not verify";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Owner<'a> {
     Me,
-    Other {
-        node: &'a NodeId,
-    },
-    /// Nobody is assigned.
-    Nobody,
+    Other { node: &'a NodeId },
 }
 
 /// Whether a shard this broker leads can be served.
@@ -38,8 +34,6 @@ pub enum Serving {
     Opening,
     /// The shard is being handed over, and accepts no writes.
     Fenced,
-    /// The lease has expired, so this broker cannot prove that it still leads.
-    LeaseLapsed,
     /// A disk sync has failed, so the shard is not served until the broker restarts.
     StorageFailed,
 }
@@ -112,7 +106,6 @@ pub fn admit_forward(
         );
     }
     let owner = match view.owner {
-        Owner::Nobody => return refuse(PeerCode::Unavailable, "no owner is assigned"),
         Owner::Me => me,
         Owner::Other { node } => node,
     };
@@ -149,7 +142,6 @@ fn serving_refusal(serving: Serving) -> Option<(PeerCode, &'static str)> {
         Serving::Ready => None,
         Serving::Opening => Some((PeerCode::Unavailable, "shard is opening")),
         Serving::Fenced => Some((PeerCode::Unavailable, "shard is moving")),
-        Serving::LeaseLapsed => Some((PeerCode::Unavailable, "lease lapsed")),
         Serving::StorageFailed => Some((PeerCode::StorageFailed, "log failed earlier")),
     }
 }
@@ -170,28 +162,12 @@ pub fn names_are_complete(tenant: &str, namespace: &str, name: &str) -> Result<(
 pub enum RouteRefusal {
     /// Unknown tenant, namespace, stream or cache.
     NotFound,
-    /// The shard has no owner.
-    NotAssigned,
     /// This broker owns the shard but cannot serve it now.
     NotServing(Serving),
     /// The core takes no new requests (`Load::Shedding`).
     Shedding,
     /// The token does not allow the request.
     Forbidden,
-}
-
-impl RouteRefusal {
-    /// How the client may retry after this refusal.
-    pub const fn retry_class(self) -> RetryClass {
-        match self {
-            Self::NotFound | Self::Shedding => RetryClass::RetryAfter,
-            Self::NotAssigned => RetryClass::Retry,
-            Self::NotServing(Serving::StorageFailed) | Self::Forbidden => RetryClass::Fatal,
-            Self::NotServing(
-                Serving::Ready | Serving::Opening | Serving::Fenced | Serving::LeaseLapsed,
-            ) => RetryClass::Retry,
-        }
-    }
 }
 
 /// Where a client's request goes.
@@ -216,7 +192,6 @@ pub fn route_local(view: Option<ShardView<'_>>, load: Load, is_allowed: bool) ->
         return LocalRoute::Refuse(RouteRefusal::NotFound);
     };
     match view.owner {
-        Owner::Nobody => LocalRoute::Refuse(RouteRefusal::NotAssigned),
         Owner::Other { node } => LocalRoute::Remote(Target {
             node: node.clone(),
             generation: view.generation,

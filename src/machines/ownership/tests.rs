@@ -6,11 +6,10 @@ fn node(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-const SERVING: [Serving; 5] = [
+const SERVING: [Serving; 4] = [
     Serving::Ready,
     Serving::Opening,
     Serving::Fenced,
-    Serving::LeaseLapsed,
     Serving::StorageFailed,
 ];
 const VERDICTS: [CredentialVerdict; 4] = [
@@ -24,7 +23,7 @@ const VERDICTS: [CredentialVerdict; 4] = [
 #[test]
 fn forward_admission_follows_the_order_of_checks() {
     let (me, other) = (node("me"), node("other"));
-    for owner in [Owner::Me, Owner::Other { node: &other }, Owner::Nobody] {
+    for owner in [Owner::Me, Owner::Other { node: &other }] {
         for serving in SERVING {
             for requested in 4..=6 {
                 for load in [Load::Normal, Load::Shedding] {
@@ -62,12 +61,11 @@ fn expected_forward(
 ) -> String {
     let text = match (requested, view.owner) {
         (6, _) => "StaleRoute",
-        (_, Owner::Nobody) => "Unavailable",
         (4, Owner::Me) => "not_leader me@5",
         (_, Owner::Other { .. }) => "not_leader other@5",
         (_, Owner::Me) => match view.serving {
             Serving::StorageFailed => "StorageFailed",
-            Serving::Opening | Serving::Fenced | Serving::LeaseLapsed => "Unavailable",
+            Serving::Opening | Serving::Fenced => "Unavailable",
             Serving::Ready => match (load, verdict) {
                 (Load::Shedding, _) => "Overload",
                 (Load::Normal, CredentialVerdict::Allowed) => "serve",
@@ -159,10 +157,6 @@ fn local_routes() {
             generation: Generation(3)
         }),
         "another broker's shard does not depend on our own state"
-    );
-    assert_eq!(
-        route_local(view(Owner::Nobody, Serving::Ready), Load::Normal, true),
-        refused(RouteRefusal::NotAssigned)
     );
 }
 

@@ -45,12 +45,6 @@ pub struct History {
 }
 
 impl History {
-    pub const fn new() -> Self {
-        Self {
-            entries: Vec::new(),
-        }
-    }
-
     /// The history of these entries; `None` when they break HIST-1.
     pub fn from_entries(entries: Vec<HistoryEntry>) -> Option<Self> {
         let ascends = entries
@@ -209,7 +203,7 @@ mod tests {
 
     #[test]
     fn upkeep_follows_the_table_of_events() {
-        let mut h = History::new();
+        let mut h = History::default();
         begin(&mut h, 1, 0, "a");
         begin(&mut h, 2, 10, "b");
         assert_eq!(h, history(&[(1, 0, "a"), (2, 10, "b")]));
@@ -243,7 +237,7 @@ mod tests {
         assert_eq!(newest(&h, 16), Some((3, 15, 10)), "one run of one leader");
         assert_eq!(newest(&h, 10), Some((1, 0, 0)));
         assert_eq!(newest(&h, 0), None);
-        assert_eq!(newest(&History::new(), 5), None);
+        assert_eq!(newest(&History::default(), 5), None);
     }
 
     #[test]
@@ -270,7 +264,7 @@ mod tests {
         };
         assert!(History::from_entries(vec![entry(2, 0), entry(2, 1)]).is_none());
         assert!(History::from_entries(vec![entry(1, 5), entry(2, 4)]).is_none());
-        let mut h = History::new();
+        let mut h = History::default();
         for generation in 0..MAX_HISTORY_ENTRIES as u64 + 3 {
             begin(&mut h, generation + 1, generation, "a");
         }

@@ -24,7 +24,4 @@ pub mod violation;
 
 pub use follower::{FollowerAction, FollowerLog, FollowerState};
 pub use history::{History, HistoryEntry};
-pub use types::{
-    LogState, ReplicaLog, ReplicaLogKey, ReplicaView, ReplicateAnswer, ReplicateBody,
-    ReplicateRequest,
-};
+pub use types::{LogState, ReplicaLog, ReplicaLogKey, ReplicaView, ReplicateAnswer, ReplicateBody};

@@ -26,13 +26,6 @@ pub struct ReplicaLogKey {
     pub log: ReplicaLog,
 }
 
-impl ReplicaLogKey {
-    /// The key, or `None` when shards of that kind have no such log.
-    pub fn new(shard: Arc<ShardId>, log: ReplicaLog) -> Option<Self> {
-        (kind_of(log) == shard.kind).then_some(Self { shard, log })
-    }
-}
-
 impl fmt::Display for ReplicaLogKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.shard.fmt(f)?;
@@ -106,11 +99,6 @@ pub struct ReplicaView {
 }
 
 impl ReplicaView {
-    /// How many replicas make a majority, including the leader.
-    pub fn majority(&self) -> usize {
-        self.replicas.len() / 2 + 1
-    }
-
     /// Whether `node` holds the shard without leading it.
     pub fn is_follower(&self, node: &NodeId) -> bool {
         *node != self.leader && self.replicas.contains(node)
@@ -146,15 +134,6 @@ impl LogState {
             generation_start: newest.map_or(0, |entry| entry.start),
         }
     }
-}
-
-/// A leader's request to a follower about one log.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReplicateRequest {
-    pub key: ReplicaLogKey,
-    /// The generation in which the sender is the leader.
-    pub generation: Generation,
-    pub body: ReplicateBody,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -320,23 +299,12 @@ mod tests {
     use super::*;
     use felix_uring_protocol::ids::{Namespace, StreamName, TenantId};
 
-    fn shard(kind: ShardKind) -> Arc<ShardId> {
-        Arc::new(ShardId {
-            kind,
-            tenant: TenantId::new("t").unwrap(),
-            namespace: Namespace::new("n").unwrap(),
-            name: StreamName::new("same").unwrap(),
-            shard: 3,
-        })
-    }
-
     #[test]
     fn a_shard_has_the_logs_of_its_kind_and_no_other() {
         for kind in [ShardKind::Stream, ShardKind::Cache] {
             for log in ReplicaLog::ALL {
-                let key = ReplicaLogKey::new(shard(kind), *log);
                 assert_eq!(
-                    key.is_some(),
+                    kind_of(*log) == kind,
                     logs_of(kind).contains(log),
                     "{kind:?} {log:?}"
                 );
@@ -347,16 +315,15 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_counts_the_leader() {
+    fn the_followers_are_the_replicas_that_do_not_lead() {
         let node = |n: usize| NodeId::new(&format!("n{n}")).unwrap();
-        for (replicas, majority) in [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)] {
+        for replicas in 1..=3 {
             let view = ReplicaView {
                 generation: Generation(1),
                 leader: node(0),
                 replicas: (0..replicas).map(node).collect(),
                 consistency: Consistency::Quorum,
             };
-            assert_eq!(view.majority(), majority, "of {replicas}");
             assert!(!view.is_follower(&node(0)));
             assert_eq!(view.is_follower(&node(1)), replicas > 1);
             assert!(!view.is_follower(&node(9)));

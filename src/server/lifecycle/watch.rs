@@ -138,7 +138,7 @@ impl Broker {
             CatalogSource::Etcd(membership) => membership.peers(),
         };
         for (node, addrs) in self.resolver.poll(now, catalog) {
-            self.tell_all(|| Control::ResolvedAll {
+            self.tell_all(|| Control::Resolved {
                 node: node.clone(),
                 addrs: addrs.clone(),
             });

@@ -157,8 +157,6 @@ fn ended_as(reason: &EndReason) -> &'static str {
         EndReason::Lagged => "subscriptions_ended_lagged",
         EndReason::StoppedByClient => "subscriptions_ended_by_client",
         EndReason::StorageFailed => "subscriptions_ended_storage",
-        EndReason::StreamDeleted | EndReason::Revoked | EndReason::Draining => {
-            "subscriptions_ended_otherwise"
-        }
+        EndReason::StreamDeleted | EndReason::Draining => "subscriptions_ended_otherwise",
     }
 }

@@ -1,10 +1,7 @@
 //! Read-only queries of a simulated core's state, for the simulated operator, subscribers and checkers.
 
-use bytes::Bytes;
 use felix_uring_machines::replication::ReplicaLogKey;
-use felix_uring_machines::replication::leader::{
-    HaltedReplica, HeldBackBy, Readable, ShardLeader, ShownCommit,
-};
+use felix_uring_machines::replication::leader::{HaltedReplica, ShardLeader};
 use felix_uring_protocol::wire::internal::FetchAnswer;
 
 use super::Core;
@@ -102,44 +99,6 @@ impl Core {
     pub(crate) fn unfinished(&self) -> Vec<String> {
         let running = self.running.as_ref();
         running.map_or_else(Vec::new, |it| it.event_loop.unfinished())
-    }
-
-    /// The part of a shard's stream that readers may see.
-    pub fn readable(&self, env: &Env, shard: usize) -> Readable {
-        let mut shown = ShownCommit::default();
-        if let Some(commit) = self.commit_offset(shard) {
-            shown.raise(commit);
-        }
-        let held_back = match env.catalog.needs_majority(shard) {
-            true => HeldBackBy::Mark(shown),
-            false => HeldBackBy::Durability,
-        };
-        Readable::of(held_back, self.journal.durable_tail(stream_of(shard)))
-    }
-
-    /// The durable records in `from..end`, limited to `max_bytes` but at least one. `Err` has the log start offset
-    /// if `from` is trimmed.
-    pub fn read_stream(
-        &self,
-        shard: usize,
-        (from, end): (u64, u64),
-        max_bytes: usize,
-    ) -> Result<Vec<Bytes>, u64> {
-        let seen = self.journal.seen(stream_of(shard));
-        if from < seen.base() {
-            return Err(seen.base());
-        }
-        let end = end.min(self.journal.durable_tail(stream_of(shard)));
-        let mut bytes = 0;
-        let mut records: Vec<Bytes> = Vec::new();
-        for record in (from..end).map_while(|offset| seen.record(offset)) {
-            bytes += record.len();
-            if bytes > max_bytes && !records.is_empty() {
-                break;
-            }
-            records.push(record.clone());
-        }
-        Ok(records)
     }
 }
 

@@ -685,6 +685,6 @@ fn counted_as(reason: &EndReason) -> SubscriberEnd {
         EndReason::Lagged => SubscriberEnd::TooSlow,
         EndReason::Draining => SubscriberEnd::Draining,
         EndReason::StoppedByClient => SubscriberEnd::StoppedByClient,
-        EndReason::Revoked | EndReason::StorageFailed => SubscriberEnd::Storage,
+        EndReason::StorageFailed => SubscriberEnd::Storage,
     }
 }

@@ -358,13 +358,8 @@ pub enum Control {
     Catalog(Arc<Catalog>),
     /// A leader's proposal is stored in etcd.
     Stored(ProposalId),
-    /// A peer's name was resolved.
-    Resolved {
-        node: NodeId,
-        addr: std::net::SocketAddr,
-    },
     /// All addresses of a peer's name, in the order they are tried.
-    ResolvedAll {
+    Resolved {
         node: NodeId,
         addrs: Vec<std::net::SocketAddr>,
     },

@@ -126,8 +126,6 @@ pub enum DiskError {
 pub enum StoredReadError {
     /// The records have been trimmed meanwhile.
     Trimmed,
-    /// The storage has too many disk reads in flight.
-    Overloaded,
     /// The disk read failed, or the stored data is damaged.
     Failed,
 }

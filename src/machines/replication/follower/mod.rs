@@ -377,11 +377,6 @@ impl FollowerLog {
         self.resync = None;
     }
 
-    /// Called when the log starts to close. All later requests are refused as unavailable.
-    pub fn on_closing(&mut self) {
-        self.health = LogHealth::Opening;
-    }
-
     /// Takes the base that storage reports. It is ignored while a bootstrap or rebuild is pending, because
     /// storage then still reports the old log's base.
     #[inline]

@@ -44,15 +44,11 @@ pub fn match_at_first_contact(
 /// The highest first offset of a batch that this follower accepts. A batch that starts higher is answered with `LogGap`
 /// even if it starts at or below the tail, because it would skip stored records of an older generation that have not
 /// been compared with the leader's.
-pub fn highest_start(at: &Positions) -> u64 {
-    highest_start_given(at, 0)
-}
-
-/// [`highest_start`] where the generation histories show that the logs are equal below `common_end`.
 ///
+/// The generation histories show that the logs are equal below `common_end`.
 /// Only that and the commit offset prove a prefix equal; an equal record does not, because clients resend. The last
 /// proven record is compared all the same, which exposes a leader whose disk was restored from a backup.
-pub(super) fn highest_start_given(at: &Positions, common_end: u64) -> u64 {
+pub(super) fn highest_start(at: &Positions, common_end: u64) -> u64 {
     if let Some(match_offset) = at.match_offset {
         return match_offset.max(at.base);
     }
@@ -163,7 +159,7 @@ mod tests {
             (at(0, 15, None, newest(3, 12, 10)), 0),
         ];
         for (positions, start) in cases {
-            assert_eq!(highest_start(&positions), start, "{positions:?}");
+            assert_eq!(highest_start(&positions, 0), start, "{positions:?}");
         }
     }
 
@@ -173,9 +169,9 @@ mod tests {
             commit,
             ..at(0, 20, None, newest)
         };
-        assert_eq!(highest_start(&with_commit(15, newest(2, 10, 10))), 14);
-        assert_eq!(highest_start(&with_commit(5, newest(2, 10, 10))), 4);
-        assert_eq!(highest_start(&with_commit(15, None)), 14);
+        assert_eq!(highest_start(&with_commit(15, newest(2, 10, 10)), 0), 14);
+        assert_eq!(highest_start(&with_commit(5, newest(2, 10, 10)), 0), 4);
+        assert_eq!(highest_start(&with_commit(15, None), 0), 14);
         assert_eq!(
             highest_start(&with_commit(50, None)),
             19,

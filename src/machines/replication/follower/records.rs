@@ -9,7 +9,7 @@ use felix_uring_protocol::wire::internal::{Marks, Payloads};
 
 use super::generations::inherited_end;
 use super::position::{
-    Positions, droppable, has_nothing_to_show, highest_start_given, is_below_the_unknown, overlap,
+    Positions, droppable, has_nothing_to_show, highest_start, is_below_the_unknown, overlap,
 };
 use super::{
     Change, Current, DiskWork, FollowerAction, FollowerLog, FollowerNote, FollowerRequest,
@@ -29,7 +29,7 @@ impl FollowerLog {
             commit: self.trusted_commit(),
             ..at
         };
-        let highest = highest_start_given(&trusted, common_end);
+        let highest = highest_start(&trusted, common_end);
         // A leader's first probe may lie lower than necessary, since it knows only this log's last generation.
         let is_too_low = payloads.is_empty()
             && at.match_offset.is_none()
@@ -146,9 +146,6 @@ impl FollowerLog {
             // The log was trimmed during the read, so handle the request again from the start.
             Err(StoredReadError::Trimmed) if self.at.base > wanted.start => {
                 return self.wait(request, Stage::Decide);
-            }
-            Err(StoredReadError::Overloaded) => {
-                return self.refuse(&request, PeerCode::Overload, "too many reads wait");
             }
             // A truncation could destroy the last good copies of later records. The leader checks that before a rebuild.
             Err(StoredReadError::Failed)

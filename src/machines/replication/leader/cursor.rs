@@ -103,8 +103,6 @@ pub enum PauseCause {
     StorageFailed,
     /// The follower keeps answering `LogGap` (resend from a given offset) without accepting a batch.
     GapLoop,
-    /// Never set: a follower that finds every resend of a batch damaged is halted, not paused.
-    Damaged,
     /// The follower acknowledged less than it was sent.
     Behind,
     /// The leader's own log could not be read.
@@ -282,13 +280,6 @@ impl Cursor {
             .filter(|pause| pause.cause == PauseCause::StorageFailed)
             .map(|_| HaltReason::Storage);
         self.halt.map(|halt| halt.reason).or(paused)
-    }
-
-    /// Why the replica needs a rebuild or is being rebuilt. It must not be promoted until it has caught up.
-    pub fn rebuild_reason(&self) -> Option<HaltReason> {
-        let halted = self.halt.map(|halt| halt.reason);
-        let halted = halted.filter(|reason| reason.is_rebuildable());
-        halted.or(self.holds_slot.then_some(HaltReason::NeedsBootstrap))
     }
 
     pub fn phase(&self) -> CursorPhase {

@@ -30,7 +30,7 @@ pub enum HeldBackBy {
     /// Records must be durable on this broker.
     Durability,
     /// Records must be durable on this broker and committed.
-    Mark(ShownCommit),
+    Commit(ShownCommit),
 }
 
 /// How far a log may be read.
@@ -47,7 +47,7 @@ impl Readable {
     pub fn of(held_back: HeldBackBy, durable_tail: u64) -> Self {
         match held_back {
             HeldBackBy::Durability => Self::Below(durable_tail),
-            HeldBackBy::Mark(shown) => match shown.get() {
+            HeldBackBy::Commit(shown) => match shown.get() {
                 Some(commit_offset) => Self::Below(commit_offset.min(durable_tail)),
                 None => Self::NoCommitOffset,
             },
@@ -72,7 +72,7 @@ mod tests {
         for commit_offset in marks {
             shown.raise(*commit_offset);
         }
-        HeldBackBy::Mark(shown)
+        HeldBackBy::Commit(shown)
     }
 
     #[test]

@@ -385,10 +385,10 @@ impl Leader {
     pub(crate) fn readable<H: Host>(&self, cx: &Context<H>, log: LogRef) -> Readable {
         let is_quorum = || cx.shard_of(log).is_some_and(|shard| cx.is_quorum(shard));
         let held_back = match self.quorum_shard(log) {
-            Some(led) => HeldBackBy::Mark(led.shown),
+            Some(led) => HeldBackBy::Commit(led.shown),
             // A replica this broker may not lead with has no commit offset.
             None if self.has_quorum_shards && is_quorum() => {
-                HeldBackBy::Mark(ShownCommit::default())
+                HeldBackBy::Commit(ShownCommit::default())
             }
             None => HeldBackBy::Durability,
         };

@@ -50,7 +50,7 @@ const EVENTS: [fn(&mut Replica); 20] = [
         on_connection(follower, 6, ReplicateBody::Status { confirm: true });
         on_connection(follower, 6, batch(1, &[]));
     },
-    |follower| follower.machine.on_closing(),
+    |follower| follower.machine.health = LogHealth::Opening,
     |follower| follower.machine.violation = Some(Violation("I0: by the test")),
     |follower| follower.machine.resync = Some(Resync::Asked),
     |follower| {

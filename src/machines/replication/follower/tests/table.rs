@@ -197,7 +197,7 @@ fn unusable_logs_change_nothing() {
     };
     for body in bodies() {
         let mut f = matched();
-        f.machine.on_closing();
+        f.machine.health = LogHealth::Opening;
         assert_eq!(refusal(f.ask(2, body)), refused(PeerCode::Unavailable));
     }
     for body in bodies() {

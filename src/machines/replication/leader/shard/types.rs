@@ -80,9 +80,4 @@ pub struct HaltedReplica {
     pub reason: HaltReason,
 }
 
-impl Request {
-    /// Whether this is a bootstrap or a rebuild request.
-    pub const fn is_control(self) -> bool {
-        matches!(self, Self::Bootstrap { .. } | Self::Rebuild { .. })
-    }
-}
+impl Request {}

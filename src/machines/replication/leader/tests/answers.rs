@@ -91,7 +91,6 @@ fn gap_below_the_base_and_past_the_tail_lead_to_a_bootstrap() {
             Request::Bootstrap { base: Offset(50) },
             "gap {expected}"
         );
-        assert!(asked.request.is_control());
         assert_eq!(lead.ask(B), None, "alone in flight");
         lead.answer(B, asked.id, ok(50));
         assert_eq!(fetch_from(lead.ask_main(B)), 50);

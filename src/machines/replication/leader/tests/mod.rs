@@ -60,7 +60,7 @@ pub(super) struct Lead {
 
 /// A main log in which `b` wrote the records below `start` at generation 1, and `a` the rest at generation 3.
 pub(super) fn main_log(base: u64, start: u64, tail: u64) -> LogStart {
-    let mut history = History::new();
+    let mut history = History::default();
     let entry = |generation, start, leader: &str| HistoryEntry {
         generation: Generation(generation),
         start,
