@@ -5,7 +5,7 @@ use std::fmt::Debug;
 
 use super::model::{Assignment, Catalog, ShardedSpec, Tenant, TenantKey};
 use super::policy::{TenantPolicy, format_time};
-use super::queue::queue_of;
+use super::queue::QueueSettings;
 
 /// Returns one line for each difference. Tenants' keys and policies come first, as only the first lines are logged.
 #[doc(hidden)]
@@ -105,13 +105,12 @@ fn sharded_changes(old: &Catalog, new: &Catalog, lines: &mut Vec<String>) {
             true => Some(&old.sharded()[at]),
             false => unmatched.remove(&name(is)),
         };
-        let first = is.shard_id(0);
-        let queue_changes = queue_of(new, &first).changes_since(queue_of(old, &first));
         let Some(was) = was else {
             let (title, shards, replicas) = (is.title(), is.shards(), is.replicas);
             lines.push(format!(
                 "{title}: added, with {shards} shards of {replicas} replicas"
             ));
+            let queue_changes = is.queue.changes_since(&QueueSettings::default());
             lines.extend(queue_changes.iter().map(|line| format!("{title}: {line}")));
             continue;
         };
@@ -125,7 +124,10 @@ fn sharded_changes(old: &Catalog, new: &Catalog, lines: &mut Vec<String>) {
             setting("retention_bytes", was.retention.bytes, is.retention.bytes),
             setting("retention_age", was.retention.age, is.retention.age),
         ];
-        let settings = settings.into_iter().flatten().chain(queue_changes);
+        let settings = settings
+            .into_iter()
+            .flatten()
+            .chain(is.queue.changes_since(&was.queue));
         lines.extend(settings.map(|it| format!("{}: {it}", is.title())));
         let is_new = |(a, b): &(&Assignment, &Assignment)| {
             a.generation != b.generation || a.replicas.len() != b.replicas.len()

@@ -1,5 +1,6 @@
 //! Reads the catalog file's `[[stream]]` and `[[cache]]` tables, before their shards are assigned to brokers.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use felix_uring_protocol::ids::{Generation, Namespace, ShardId, ShardKind, StreamName, TenantId};
@@ -34,7 +35,6 @@ pub(super) struct Declared {
     pub names_consistency: bool,
     pub shards: u32,
     pub generation: Option<u64>,
-    pub queue: QueueSettings,
 }
 
 impl Declared {
@@ -121,6 +121,8 @@ pub(super) fn read_sharded(
         replicas,
         consistency: consistency.unwrap_or(Consistency::default_for(replicas)),
         retention,
+        queue,
+        removed_groups: BTreeSet::new(),
         assignments: Box::default(),
         line,
     };
@@ -129,7 +131,6 @@ pub(super) fn read_sharded(
         names_consistency: consistency.is_some(),
         shards: shards.map_or(1, |found| found.value as u32),
         generation: generation.map(|found| found.value),
-        queue,
     })
 }
 

@@ -1,7 +1,6 @@
 //! An issuer's audience claim, and its keys if the catalog lists them.
 //!
-//! They are stored beside the tenant's [`Trust`], because the commands of 0.3.0 drop an issuer's unknown fields when
-//! they rewrite its tenant, and keep those of the tenant.
+//! etcd stores them beside the tenant's [`Trust`], in the field `issuer_options`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,8 +10,6 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::etcd::later_fields::ISSUER_OPTIONS;
-use super::etcd::values::TenantKeys;
 use super::jwk::Material;
 use super::trust::{Issuer, KeySource, Trust, changed_lines, exact};
 use super::{Catalog, Faults, Section};
@@ -107,7 +104,6 @@ impl TrustOptions {
 }
 
 /// An issuer's key in the catalog, as plans and logs name it.
-#[non_exhaustive]
 pub struct ListedKey {
     /// The same for the same key under any id.
     pub fingerprint: String,
@@ -130,16 +126,6 @@ impl Catalog {
     pub fn trust_options(&self, tenant: &str) -> &TrustOptions {
         static NONE: TrustOptions = TrustOptions(BTreeMap::new());
         self.trust_options.get(tenant).unwrap_or(&NONE)
-    }
-}
-
-impl TenantKeys {
-    pub fn trust_options(&self) -> TrustOptions {
-        ISSUER_OPTIONS.get(&self.unknown).unwrap_or_default()
-    }
-
-    pub fn set_trust_options(&mut self, options: &TrustOptions) {
-        ISSUER_OPTIONS.set(&mut self.unknown, (!options.is_empty()).then_some(options));
     }
 }
 

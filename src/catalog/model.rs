@@ -1,6 +1,6 @@
 //! The validated catalog as plain values.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::etcd::view::View;
 use super::fault::CatalogError;
 use super::issuer_options::TrustOptions;
 use super::policy::TenantPolicy;
-use super::queue::Queues;
+use super::queue::QueueSettings;
 
 /// A node's index in [`Catalog::nodes`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -131,6 +131,12 @@ pub struct ShardedSpec {
     pub consistency: Consistency,
     /// How long a stream keeps its records. It does not apply to caches.
     pub retention: StreamRetention,
+    /// What makes a stream a work queue. In the catalog of a running broker, `keep_for` includes `removed_groups`.
+    #[doc(hidden)]
+    pub queue: QueueSettings,
+    /// The groups that were taken out of `keep_for`, and whose grace period has not ended.
+    #[doc(hidden)]
+    pub removed_groups: BTreeSet<String>,
     /// The assignment of each shard, indexed by shard number.
     pub assignments: Box<[Assignment]>,
     /// The line of the catalog file that declares the stream or cache; 0 with etcd.
@@ -175,7 +181,8 @@ pub struct Catalog {
     pub(super) policies: NameMap<TenantId, TenantPolicy>,
     pub(super) trust_options: NameMap<TenantId, TrustOptions>,
     pub(super) sharded: Vec<ShardedSpec>,
-    pub(super) queues: Queues,
+    /// The places in `sharded` of the streams with queue settings, by [`ShardId::stream_digest`].
+    pub(super) queue_index: NameMap<u64, usize>,
     pub(super) cluster: Option<String>,
     pub(super) by_hand: ByHandMap,
     /// Shards that their leader must not serve yet. The broker's own safety checks set this, never a catalog file.

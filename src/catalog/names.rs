@@ -70,7 +70,7 @@ impl Catalog {
         let revoked = self
             .policies()
             .flat_map(|(_, policy)| policy.revoked.keys());
-        let groups = self.queues.values().flat_map(|queue| &queue.keep_for);
+        let groups = self.streams().flat_map(|stream| &stream.queue.keep_for);
         let warnings = tenants
             .chain(others)
             .filter_map(padding_warning)

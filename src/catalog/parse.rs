@@ -19,7 +19,7 @@ use super::jwks::{decode_x, parse_jwks};
 use super::model::{Catalog, NodeIdx, NodeInfo, Tenant, TenantKey};
 use super::names::{named, plain};
 use super::policy::{TenantPolicy, read_policy};
-use super::queue::Queues;
+use super::queue::index_queues;
 use super::section::{Located, Section};
 use super::trust::read_trust;
 
@@ -136,10 +136,6 @@ fn read_root(
             declared.push(read);
         });
     }
-    let mut queues = Queues::default();
-    for stream in &mut declared {
-        queues.set(&stream.spec.shard_id(0), std::mem::take(&mut stream.queue));
-    }
     let total: u64 = declared.iter().map(|spec| u64::from(spec.shards)).sum();
     let by_hand = read_assignments(document, root, faults, &declared, &names, &node_index);
     let sharded = if total > MAX_SHARDS_IN_ALL {
@@ -164,8 +160,8 @@ fn read_root(
         tenant_index,
         policies,
         trust_options,
+        queue_index: index_queues(&sharded),
         sharded,
-        queues,
         cluster: cluster.map(|name| name.value.to_owned()),
         by_hand,
         view: None,

@@ -58,13 +58,6 @@ pub struct TenantPolicy {
     pub trust: Trust,
 }
 
-impl TenantPolicy {
-    /// Whether the policy suspends the tenant, revokes any of its tokens or sets a quota.
-    pub fn is_restrictive(&self) -> bool {
-        self.is_suspended || !self.revoked.is_empty() || !self.quotas.is_unlimited()
-    }
-}
-
 static NO_POLICY: TenantPolicy = TenantPolicy {
     quotas: Quotas {
         in_bytes_per_s: None,
@@ -259,8 +252,7 @@ mod tests {
             });
         }
         assert!(view.tenants.values().all(|it| it.unknown.is_empty()));
-        // A default policy must add no fields to the tenant's JSON in etcd: older releases decide whether two tenants
-        // are identical by comparing that JSON as text.
+        // A default policy adds no fields to the tenant's JSON in etcd.
         assert!(view.tenants["plain"].text.ends_with("\"}]}"));
         let exported = parse_whole(&export::to_toml(&view).unwrap()).unwrap();
         for other in [view.catalog("etcd".into()), exported] {

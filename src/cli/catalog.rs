@@ -160,7 +160,7 @@ impl InForce {
             };
             let mut warnings = deletions(old.unwrap_or(new), new, Limits::default());
             if let Some(kept) = kept {
-                warnings.extend(released_groups(kept, &queue_of(next, &first).keep_for));
+                warnings.extend(released_groups(kept, &stream.queue.keep_for));
             }
             for line in warnings {
                 lines.push(format!("{title}: {line}"));
@@ -250,7 +250,7 @@ fn show(catalog: &Catalog, lines: &mut Vec<String>) {
                 .age
                 .map(|age| format!("retention {} s", age.as_secs())),
         );
-        facts.extend(queue_of(catalog, &spec.shard_id(0)).describe());
+        facts.extend(spec.queue.describe());
         lines.push(format!("{}: {}", spec.title(), facts.join(", ")));
         let fewest = spec.assignments.iter().map(|it| it.replicas.len()).min();
         let risk = risk(fewest.unwrap_or(1), spec.consistency, false);

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use felix_uring_catalog::queue::{GroupOrder, QueueSettings, set_queue};
+use felix_uring_catalog::queue::{GroupOrder, QueueSettings};
 use felix_uring_machines::group::{GroupOp, GroupReply, SeekTo};
 
 use super::consumers::{GROUPS, GroupAt, group_name, poll};
@@ -190,7 +190,8 @@ impl World {
         self.env.note(|| format!("shard {shard} gets {settings:?}"));
         self.env.judge.on_queue_declared(shard, &settings);
         if self.env.etcd.is_on {
-            self.env.edit_spec(shard, |spec| set_queue(spec, &settings));
+            self.env
+                .edit_spec(shard, |spec| spec.queue = settings.clone());
             let version = self.env.catalog.newest();
             self.env.catalog.set_queue(version, shard, settings);
         } else {

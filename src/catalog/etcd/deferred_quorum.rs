@@ -5,26 +5,18 @@
 
 use felix_uring_protocol::ids::Name;
 
+use super::features::DEFERRED_QUORUM;
 use super::key::Key;
-use super::later_fields::BECOMES_QUORUM;
 use super::shard::{ShardState, min_in_sync};
 use super::store::Step;
 use super::values::Spec;
 use super::view::View;
 use crate::Consistency;
 
-/// Feature flag: as the planner, the broker makes such a name `quorum`.
-pub(super) const DEFERRED_QUORUM: &str = "deferred-quorum";
-
 impl Spec {
-    /// Whether the name is `leader` only until its new replicas are filled.
-    pub fn defers_quorum(&self) -> bool {
-        BECOMES_QUORUM.is_set(&self.unknown)
-    }
-
     /// The consistency once the new replicas are filled.
     pub fn wanted_consistency(&self) -> Consistency {
-        if self.defers_quorum() {
+        if self.becomes_quorum {
             Consistency::Quorum
         } else {
             self.consistency
@@ -34,7 +26,7 @@ impl Spec {
     /// Sets a consistency that applies at once.
     pub fn set_consistency(&mut self, consistency: Consistency) {
         self.consistency = consistency;
-        BECOMES_QUORUM.set(&mut self.unknown, None);
+        self.becomes_quorum = false;
     }
 }
 
@@ -51,15 +43,15 @@ impl View {
         let needs_followers = next.consistency == Consistency::Quorum && next.replicas > 1;
         // Any broker may become the planner.
         let will_be_switched = self.lacking(DEFERRED_QUORUM).next().is_none();
-        if needs_followers && (is_raised || old.defers_quorum()) && will_be_switched {
+        if needs_followers && (is_raised || old.becomes_quorum) && will_be_switched {
             next.consistency = Consistency::Leader;
-            BECOMES_QUORUM.set(&mut next.unknown, Some(&true));
+            next.becomes_quorum = true;
         }
     }
 
     /// The writes that end the deferral of the name's `quorum`, if every shard has a majority.
     pub(super) fn begin_quorum(&self, name: &Name) -> Option<Vec<Step>> {
-        let spec = self.specs.get(name).filter(|spec| spec.defers_quorum())?;
+        let spec = self.specs.get(name).filter(|spec| spec.becomes_quorum)?;
         let has_majority = |state: &ShardState| {
             state.is_open()
                 && self.is_present(&state.leader)

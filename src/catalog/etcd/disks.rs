@@ -7,9 +7,7 @@ use felix_uring_protocol::stall::DiskPace;
 use serde::{Deserialize, Serialize};
 
 use super::shard::ShardState;
-use super::slots::{CORE_SLOTS, MOVED_SLOTS};
 use super::view::View;
-use crate::core_of;
 
 /// The most damaged shards that a registration lists. Further shards appear as the listed ones are rebuilt.
 pub const MAX_DAMAGED: usize = 32;
@@ -141,17 +139,7 @@ impl View {
     fn is_on(&self, node: &NodeId, shard: &ShardId, cores: fn(&Disks) -> &BTreeSet<u16>) -> bool {
         self.live.get(node).is_some_and(|live| {
             let disks = &live.disks;
-            let lacks = |feature| self.lacking(feature).any(|it| it == node);
-            let core = || {
-                if lacks(CORE_SLOTS) {
-                    core_of(shard, disks.cores).0
-                } else if lacks(MOVED_SLOTS) {
-                    self.first_core_of(shard, disks.cores)
-                } else {
-                    self.core_of(shard, disks.cores)
-                }
-            };
-            disks.cores > 0 && cores(disks).contains(&core())
+            disks.cores > 0 && cores(disks).contains(&self.core_of(shard, disks.cores))
         })
     }
 

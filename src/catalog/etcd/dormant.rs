@@ -2,8 +2,7 @@
 //! restored from a backup, and those that were removed and are kept for a grace period.
 //!
 //! No broker acts on a dormant name's shard states in etcd. These can therefore be written in many transactions, and
-//! one last write makes the whole name visible. While a name is dormant, only brokers with the matching feature flag
-//! may join the cluster: older releases would create the name's shards or delete its logs.
+//! one last write makes the whole name visible.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,19 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use super::disks::Disks;
 use super::key::Key;
-use super::later_fields::{KEPT, LOWERED_REPLICAS, REMOVAL_GRACE_S, RESTORED, RESTORING};
 use super::removal::delete_shards;
 use super::shard::ShardState;
-use super::store::{Change, Step};
-use super::values::{Cluster, Gone, Id, PlannerLimits, Spec, TenantKeys, Unknown};
+use super::store::Step;
+use super::values::{Gone, Id, PlannerLimits, Spec, TenantKeys, Unknown};
 use super::view::{Versioned, View};
-use crate::queue::{self, WORK_QUEUES};
-
-/// Feature flag: the broker stores the logs that a restore sends it and, as planner, does not create the shards of a
-/// name being restored.
-pub const RESTORES: &str = "restores";
-/// Feature flag: the broker keeps the logs of a removed name during its grace period.
-pub const REMOVAL_GRACE: &str = "removal-grace";
 
 const DEFAULT_GRACE_S: u64 = 3600;
 
@@ -67,25 +58,15 @@ pub struct Kept {
     pub unknown: Unknown,
 }
 
-#[doc(hidden)]
 impl Spec {
-    pub fn restore(&self) -> Option<Restore> {
-        RESTORING.get(&self.unknown)
-    }
-
-    /// The id of the finished restore that created this stream or cache.
-    pub fn restored_by(&self) -> Option<&str> {
-        RESTORED.json(&self.unknown)?.as_str()
-    }
-
-    pub fn begin_restore(&mut self, restore: &Restore) {
-        RESTORED.set(&mut self.unknown, None);
-        RESTORING.set(&mut self.unknown, Some(restore));
+    pub fn begin_restore(&mut self, restore: Restore) {
+        self.restored = None;
+        self.restoring = Some(restore);
     }
 
     /// The number of replicas before [`Self::fit_replicas`] lowered it, unless an operator has set another since.
     pub fn wanted_replicas(&self) -> u16 {
-        match LOWERED_REPLICAS.get(&self.unknown) {
+        match self.lowered_replicas {
             Some((from, to)) if to == self.replicas => from,
             _ => self.replicas,
         }
@@ -94,78 +75,53 @@ impl Spec {
     /// Declares as many of the `wanted` replicas as `brokers` can hold. The planner adds the others as brokers join.
     pub fn fit_replicas(&mut self, wanted: u16, brokers: usize) {
         self.replicas = usize::from(wanted).min(brokers).max(1) as u16;
-        let lowered = (self.replicas < wanted).then_some((wanted, self.replicas));
-        LOWERED_REPLICAS.set(&mut self.unknown, lowered.as_ref());
+        self.lowered_replicas = (self.replicas < wanted).then_some((wanted, self.replicas));
     }
 
     pub fn finish_restore(&mut self, id: &str) {
-        RESTORING.set(&mut self.unknown, None);
-        RESTORED.set(&mut self.unknown, Some(&id.to_owned()));
+        self.restoring = None;
+        self.restored = Some(id.to_owned());
     }
 }
 
-#[doc(hidden)]
 impl Gone {
     pub fn is_kept(&self) -> bool {
-        KEPT.is_set(&self.unknown)
-    }
-
-    pub fn kept(&self) -> Option<Kept> {
-        KEPT.get(&self.unknown)
+        self.kept.is_some()
     }
 
     pub fn with_kept(&self, kept: Option<&Kept>) -> Self {
-        let mut gone = self.clone();
-        KEPT.set(&mut gone.unknown, kept);
-        gone
+        Self {
+            kept: kept.cloned().map(Box::new),
+            ..self.clone()
+        }
     }
 
     /// Brokers delete the removed name's logs of generations below this one, unless the name has been created again.
     pub fn deleted_below(&self) -> Generation {
-        match self.is_kept() {
-            true => (self.kept()).map_or(Generation(0), |it| it.spec.first_generation),
-            false => Generation(self.generation.0.saturating_add(1)),
+        match &self.kept {
+            Some(kept) => kept.spec.first_generation,
+            None => Generation(self.generation.0.saturating_add(1)),
         }
     }
 }
 
-#[doc(hidden)]
 impl PlannerLimits {
     /// Seconds for which a removal can be undone.
     pub fn removal_grace_s(&self) -> u64 {
-        REMOVAL_GRACE_S
-            .get(&self.unknown)
-            .unwrap_or(DEFAULT_GRACE_S)
-    }
-
-    pub fn set_removal_grace_s(&mut self, seconds: u64) {
-        REMOVAL_GRACE_S.set(&mut self.unknown, Some(&seconds));
+        self.removal_grace_s.unwrap_or(DEFAULT_GRACE_S)
     }
 }
 
-/// [`View::require`] for several features, since a transaction may write the key `cluster` only once.
-pub fn require_all(view: &View, features: &[&str]) -> Option<Change> {
-    let mut cluster = Cluster::clone(view.cluster.as_ref()?);
-    for feature in features {
-        if cluster.needs.iter().all(|needed| needed != feature) {
-            cluster.needs.push((*feature).to_owned());
-        }
-    }
-    Some(Change::put(&Key::Cluster, &cluster, None))
-}
-
-#[doc(hidden)]
 impl View {
     /// The id of the restore that is writing this name's logs, and the generation at which it writes them.
     pub fn restoring(&self, name: &Name) -> Option<(&str, Generation)> {
         let spec = self.specs.get(name)?;
-        let id = RESTORING.json(&spec.unknown)?["id"].as_str()?;
-        Some((id, spec.first_generation))
+        Some((&spec.restoring.as_ref()?.id, spec.first_generation))
     }
 
     pub fn restoring_names(&self) -> impl Iterator<Item = &Name> {
         let specs = self.specs.iter();
-        specs.filter_map(|(name, it)| RESTORING.is_set(&it.unknown).then_some(name))
+        specs.filter_map(|(name, it)| it.restoring.is_some().then_some(name))
     }
 
     /// Whether the name was removed, and its grace period has not ended.
@@ -206,21 +162,6 @@ impl View {
         step
     }
 
-    /// The brokers, running or not, that did not list the feature when they last registered.
-    pub fn lacking<'a>(&'a self, feature: &'a str) -> impl Iterator<Item = &'a NodeId> {
-        let nodes = self.nodes.iter();
-        nodes
-            .filter(move |(_, node)| node.features.iter().all(|it| it != feature))
-            .map(|(id, _)| id)
-    }
-
-    /// The etcd change that makes the feature a requirement for joining the cluster. The key `cluster` is written even
-    /// if unchanged, so that a concurrent [`Self::release_features`] finds a new revision and cannot remove the
-    /// feature.
-    pub fn require(&self, feature: &str) -> Option<Change> {
-        require_all(self, &[feature])
-    }
-
     /// Raises the replicas of the names that were restored before enough brokers had joined.
     pub(super) fn regain_replicas(&self) -> impl Iterator<Item = Step> + '_ {
         let active = self.live.keys().filter(|it| self.is_active(it)).count();
@@ -233,24 +174,5 @@ impl View {
                 Step::put(&Key::Spec(name.clone()), old.revision, &spec)
             })
         })
-    }
-
-    /// Stops requiring the feature flags that no name needs any more, so that older releases can join again. Also
-    /// requires [`WORK_QUEUES`] if a command left that out, as an older `cluster recover` may.
-    pub(crate) fn release_features(&self) -> Option<Step> {
-        let old = self.cluster.as_ref()?;
-        let mut next = Cluster::clone(old);
-        next.needs.retain(|feature| match feature.as_str() {
-            RESTORES => self.restoring_names().next().is_some(),
-            REMOVAL_GRACE => self.kept_names().next().is_some(),
-            _ => true,
-        });
-        if !queue::is_used(self) {
-            next.needs.retain(|feature| feature != WORK_QUEUES);
-        } else if next.needs.iter().all(|feature| feature != WORK_QUEUES) {
-            next.needs.push(WORK_QUEUES.to_owned());
-        }
-        (next.needs != old.needs && self.unreadable.is_empty())
-            .then(|| Step::put(&Key::Cluster, old.revision, &next))
     }
 }

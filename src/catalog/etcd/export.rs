@@ -10,7 +10,7 @@ use super::values::{PublicKey, Spec, TenantKeys};
 use super::view::View;
 use crate::issuer_options::IssuerOptions;
 use crate::policy::format_time;
-use crate::queue::{FileKeys, queue_of_spec};
+use crate::queue::FileKeys;
 use crate::trust;
 use crate::{DraftAssignment, DraftNode, DraftSharded, Quotas};
 
@@ -80,7 +80,7 @@ impl<'a> Tenant<'a> {
             sub,
             issued_before: format_time(*time),
         });
-        let options = tenant.trust_options();
+        let options = &tenant.issuer_options;
         let issuers = tenant.trust.issuers.iter().map(|issuer| Issuer {
             issuer,
             options: options.of(&issuer.url).clone(),
@@ -121,7 +121,7 @@ fn sharded(name: &Name, spec: &Spec) -> Sharded {
     };
     Sharded {
         draft,
-        queue: queue_of_spec(spec).into(),
+        queue: spec.queue.clone().into(),
     }
 }
 

@@ -5,14 +5,13 @@ use std::path::Path;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use felix_uring_protocol::ids::Name;
-use felix_uring_protocol::ids::{Generation, TenantId};
+use felix_uring_protocol::ids::TenantId;
 
 use super::key::Key;
 use super::shard::{Replica, ShardState};
 use super::store::Step;
-use super::values::{Node, PublicKey, Spec, TenantKeys, Unknown};
+use super::values::{Node, PublicKey, Spec, TenantKeys};
 use crate::parse::{Purpose, parse_for};
-use crate::queue::spec_with_queue;
 use crate::watch::read_text;
 use crate::{Catalog, NodeIdx, ShardedSpec, Tenant, TenantKey};
 
@@ -65,7 +64,7 @@ pub fn steps_with_slots(catalog: &Catalog, slots: &[Vec<u32>]) -> Vec<Step> {
             }
             steps.push(Step::put(&Key::Shard(declared.shard_id(shard)), 0, &state));
         }
-        let spec = spec_with_queue(catalog, declared);
+        let spec = spec_of(declared);
         steps.push(Step::put(
             &Key::Spec(Name::of(&declared.shard_id(0))),
             0,
@@ -77,32 +76,26 @@ pub fn steps_with_slots(catalog: &Catalog, slots: &[Vec<u32>]) -> Vec<Step> {
 
 pub fn tenant_of(catalog: &Catalog, tenant: &Tenant) -> TenantKeys {
     let policy = catalog.policy(tenant.id.as_str());
-    let mut value = TenantKeys {
+    TenantKeys {
         keys: tenant_keys(&tenant.keys),
         quotas: policy.quotas,
         suspended: policy.is_suspended,
         operator: policy.is_operator,
         revoked: policy.revoked.clone(),
         trust: policy.trust.clone(),
-        unknown: Unknown::new(),
-    };
-    value.set_trust_options(catalog.trust_options(tenant.id.as_str()));
-    value
+        issuer_options: catalog.trust_options(tenant.id.as_str()).clone(),
+        ..TenantKeys::default()
+    }
 }
 
-/// Without the queue settings, which [`spec_with_queue`] adds.
 pub fn spec_of(declared: &ShardedSpec) -> Spec {
     Spec {
-        shards: declared.shards(),
-        replicas: declared.replicas,
         routing: declared.routing,
         consistency: declared.consistency,
         retention_bytes: declared.retention.bytes,
         retention_age_s: declared.retention.age.map(|age| age.as_secs()),
-        all_in_sync: false,
-        first_generation: Generation(0),
-        first_offset: 0,
-        unknown: Unknown::new(),
+        queue: declared.queue.clone(),
+        ..Spec::new(declared.shards(), declared.replicas)
     }
 }
 
@@ -151,7 +144,7 @@ impl Declarations {
             specs: catalog
                 .sharded()
                 .iter()
-                .map(|it| (Name::of(&it.shard_id(0)), spec_with_queue(&catalog, it)))
+                .map(|it| (Name::of(&it.shard_id(0)), spec_of(it)))
                 .collect(),
             warnings: catalog.name_warnings().chain(ignored).collect(),
             written,

@@ -6,31 +6,24 @@
 
 mod balance;
 mod deferred_quorum;
-#[doc(hidden)]
 pub mod disks;
-#[doc(hidden)]
 pub mod dormant;
 pub mod export;
-#[doc(hidden)]
+mod features;
 pub mod health;
 pub mod import;
 pub mod key;
-#[doc(hidden)]
-pub mod later_fields;
 pub mod member;
 pub mod nesting;
 pub mod notice;
 pub mod placement;
-#[doc(hidden)]
 pub mod planned;
 pub mod planner;
-#[doc(hidden)]
 pub mod rebalance;
 pub mod remembered;
 pub mod removal;
 mod routes;
 pub mod shard;
-#[doc(hidden)]
 pub mod slots;
 pub mod store;
 pub mod values;

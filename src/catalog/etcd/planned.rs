@@ -6,7 +6,6 @@ use std::time::Duration;
 use felix_uring_protocol::ids::{NodeId, ShardId, ShardKind};
 
 use super::health::names;
-use super::later_fields::GOAL_IS_BALANCING;
 use super::shard::{ShardState, min_in_sync};
 use super::values::Intent;
 use super::view::View;
@@ -42,17 +41,6 @@ impl PlannedChange {
 }
 
 impl ShardState {
-    /// Marks the goal as one that only evens out the cluster, or as one that has to be reached. Only for the latter does
-    /// a leader slow its writers until a follower that is far behind has caught up.
-    #[doc(hidden)]
-    pub fn set_balancing(&mut self, is_balancing: bool) {
-        GOAL_IS_BALANCING.set(&mut self.unknown, is_balancing.then_some(&true));
-    }
-
-    pub(super) fn is_balancing(&self) -> bool {
-        GOAL_IS_BALANCING.get(&self.unknown) == Some(true)
-    }
-
     /// Whether the leader's replica is all that a move has left to drop.
     pub(super) fn drops_leader(&self) -> bool {
         let target = self.target();
@@ -81,7 +69,7 @@ impl View {
             return PlannedChange::default();
         }
         let leader = &state.leader.node;
-        let is_moving = state.goal.is_some() && !state.is_balancing();
+        let is_moving = state.goal.is_some() && !state.goal_is_balancing;
         let followers = || state.replicas.iter().filter(|node| *node != leader);
         let is_dropped = |node: &NodeId| is_moving && !state.target().contains(node);
         let departing = followers().filter(|node| self.is_departing(node) || is_dropped(node));

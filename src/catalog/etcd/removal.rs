@@ -16,11 +16,11 @@ use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use felix_uring_protocol::limits::MAX_STREAM_SHARDS;
 use serde::{Deserialize, Serialize};
 
-use super::dormant::{Kept, REMOVAL_GRACE};
+use super::dormant::Kept;
 use super::key::Key;
 use super::shard::min_in_sync;
 use super::store::{Change, Step};
-use super::values::{FENCES_REMOVALS, Gone, Spec, Unknown};
+use super::values::{Gone, Spec, Unknown};
 use super::view::View;
 use crate::{Catalog, Consistency};
 
@@ -32,13 +32,12 @@ const REMOVAL_MARGIN: u64 = 1000;
 pub const OFFSETS_PER_USE: u64 = 100_000_000_000_000;
 /// Every use begins at a multiple of this. If the end of a use is known, the next begins at least half a step above it,
 /// which covers what the leaders acknowledge until they learn of the removal.
-#[doc(hidden)]
 pub const OFFSET_STEP: u64 = OFFSETS_PER_USE / 10;
 /// Keeps all offsets within `i64`, because some clients store them in signed integers.
 pub const MAX_FIRST_OFFSET: u64 = i64::MAX as u64 - OFFSETS_PER_USE;
 /// The longest that a leader which has missed a removal can keep serving on its lease, after its followers have
 /// confirmed the removal.
-pub const LEASES_END_AFTER: Duration = Duration::from_secs(8);
+pub const LEASES_END_AFTER: Duration = Duration::from_secs(2);
 
 /// The first offset for the use of a name after one that has reached `reached`, and whose logs were seen to end at `end`.
 /// Small steps keep offsets below 2^53, which programs that read JSON numbers as floats need.
@@ -91,7 +90,6 @@ impl View {
 
     /// If `name` was removed for good by the revision `saved`: its shards that no new use of the name has, and the
     /// generation below which their logs are deleted.
-    #[doc(hidden)]
     pub fn deleted_for_good(&self, name: &Name, saved: u64) -> Option<(Range<u32>, Generation)> {
         let gone = self.gone.get(name)?;
         let is_final = !gone.is_kept() && gone.fence.is_none() && gone.revision <= saved;
@@ -146,13 +144,11 @@ impl View {
     }
 
     /// Like [`Self::removal`]. With `kept`, the name's shard keys and logs stay for a grace period.
-    #[doc(hidden)]
     pub fn removal_keeping(&self, name: &Name, is_fenced: bool, kept: Option<&Kept>) -> Step {
         self.removal_ending_at(name, is_fenced, kept, None)
     }
 
     /// Like [`Self::removal_keeping`]. `end` is the highest log end offset of the name, if every leader has told its own.
-    #[doc(hidden)]
     pub fn removal_ending_at(
         &self,
         name: &Name,
@@ -178,9 +174,8 @@ impl View {
             .if_unchanged(&key, self.revision_of(&key));
         step.changes
             .push(Change::put(&key, &gone.with_kept(kept), None));
-        match kept {
-            Some(_) => step.changes.extend(self.require(REMOVAL_GRACE)),
-            None => step.changes.extend(delete_shards(name)),
+        if kept.is_none() {
+            step.changes.extend(delete_shards(name));
         }
         step
     }
@@ -212,12 +207,6 @@ impl View {
             fence.holders.extend(self.live.keys().cloned());
             fence.minority = 0;
         }
-        // Do not wait for brokers of an older release, which never confirm a removal.
-        fence.retain(|id| {
-            self.nodes
-                .get(id)
-                .is_some_and(|node| node.features.iter().any(|it| it == FENCES_REMOVALS))
-        });
         (!fence.holders.is_empty()).then_some(fence)
     }
 }
@@ -244,11 +233,6 @@ impl Catalog {
             })
         })
     }
-
-    /// Keeps this broker from leading these shards.
-    pub fn withhold<'a>(&mut self, shards: impl Iterator<Item = &'a ShardId>) {
-        self.withheld.extend(shards.cloned());
-    }
 }
 
 #[cfg(test)]
@@ -269,20 +253,13 @@ mod tests {
         assert!(view.unreadable.is_empty(), "{:?}", view.unreadable);
     }
 
-    /// Removes a stream of one shard, led by the first of `replicas` (a letter each; `o` runs an older release).
+    /// Removes a stream of one shard, led by the first of `replicas` (a letter each).
     fn removed(consistency: &str, replicas: &str, in_sync: &str) -> Gone {
         let mut view = View::default();
         let list = |nodes: &str, each: fn(char) -> String| {
             Vec::from_iter(nodes.chars().map(each)).join(",")
         };
         let replica = |node| format!(r#"{{"node":"{node}"}}"#);
-        for node in replicas.chars() {
-            let feature = if node == 'o' { "" } else { FENCES_REMOVALS };
-            let value = format!(
-                r#"{{"v":1,"client":"h:1","internal":"h:2","weight":1,"intent":"active","features":["{feature}"]}}"#
-            );
-            put(&mut view, format!("node/{node}"), value);
-        }
         let spec = format!(
             r#"{{"v":1,"shards":1,"replicas":1,"routing":"modulo","consistency":"{consistency}","all_in_sync":false,"first_generation":0}}"#
         );
@@ -322,7 +299,6 @@ mod tests {
                 "{consistency} {replicas} {in_sync} {silent}"
             );
         }
-        assert_eq!(removed("leader", "o", "").fence, None);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use super::values::{ClusterState, PublicKey, Spec};
 use super::view::View;
 use crate::jwks::decode_x;
-use crate::queue::{Queues, queue_of_spec};
+use crate::queue::index_queues;
 use crate::{
     Assignment, Catalog, Consistency, HostPort, NameMap, NodeIdx, NodeInfo, ShardedSpec,
     StreamRetention, Tenant, TenantKey, TenantPolicy,
@@ -42,17 +42,14 @@ impl View {
             .filter(|tenant| !tenant.keys.is_empty() || !self.tenants[&tenant.id].trust.is_empty())
             .collect();
         let specs = self.specs.iter().filter(|(name, _)| !self.is_dormant(name));
-        let mut queues = Queues::default();
-        for (name, spec) in specs.clone() {
-            queues.set(&name.shard(0), queue_of_spec(spec));
-        }
+        let sharded: Vec<_> = specs
+            .filter_map(|(name, spec)| self.sharded(name, spec, &node_index))
+            .collect();
         Catalog {
-            queues,
+            queue_index: index_queues(&sharded),
             generation: Generation(0),
             source,
-            sharded: specs
-                .filter_map(|(name, spec)| self.sharded(name, spec, &node_index))
-                .collect(),
+            sharded,
             nodes,
             node_index,
             tenant_index: tenants
@@ -66,7 +63,7 @@ impl View {
                 .filter(|(_, policy)| *policy != TenantPolicy::default())
                 .collect(),
             trust_options: (self.tenants.iter())
-                .map(|(id, tenant)| (id.clone(), tenant.trust_options()))
+                .map(|(id, tenant)| (id.clone(), tenant.issuer_options.clone()))
                 .filter(|(_, options)| !options.is_empty())
                 .collect(),
             cluster: self
@@ -130,20 +127,11 @@ impl View {
                 bytes: spec.retention_bytes,
                 age: spec.retention_age_s.map(Duration::from_secs),
             },
+            queue: spec.queue.clone(),
+            removed_groups: BTreeSet::new(),
             assignments: assignments.into(),
             line: 0,
         })
-    }
-}
-
-impl Catalog {
-    /// A copy of this catalog without routes to these streams and caches.
-    pub fn without(&self, names: &BTreeSet<&Name>) -> Self {
-        let mut catalog = self.clone();
-        catalog
-            .sharded
-            .retain(|spec| !names.contains(&Name::of(&spec.shard_id(0))));
-        catalog
     }
 }
 

@@ -76,7 +76,14 @@ pub struct ShardState {
     /// The last generation whose leader an operator chose although it may lack committed records.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub accepted_loss: Option<Generation>,
-    #[serde(flatten, deserialize_with = "super::later_fields::of_shard")]
+    /// The slot that first gave the shard to a core.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub core_slot: Option<u32>,
+    /// The goal only evens out the cluster. For any other goal, a leader slows its writers until a follower that is far
+    /// behind has caught up.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub goal_is_balancing: bool,
+    #[serde(flatten)]
     pub unknown: Unknown,
 }
 
@@ -103,6 +110,8 @@ impl ShardState {
             refused: None,
             stepped_down: BTreeSet::new(),
             accepted_loss: None,
+            core_slot: None,
+            goal_is_balancing: false,
             unknown: Unknown::new(),
         }
     }
@@ -183,7 +192,7 @@ impl ShardState {
         self.generation == other.generation
             && self.successor == other.successor
             && self.goal == other.goal
-            && self.is_balancing() == other.is_balancing()
+            && self.goal_is_balancing == other.goal_is_balancing
     }
 
     pub(super) fn check(&self) -> Result<(), String> {

@@ -1,7 +1,7 @@
 //! The slots of shards in etcd, which decide their cores (see `catalog::cores`).
 //!
-//! A shard's *first slot* never changes: older releases know no other, and assume that of it. A removal copies the first
-//! slots into the name's tombstone, where they hold for every later use of the name.
+//! A shard's *first slot* never changes. A removal copies the first slots into the name's tombstone, where they
+//! hold for every later use of the name.
 //!
 //! A rebalance overrides it with a *moved slot*, in the name's spec and later in its tombstone. Running brokers have the
 //! shard's logs open on its old core, so each follows a moved slot only from its next start.
@@ -11,10 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use felix_uring_protocol::hash::mix;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use serde_json::Value;
 
 use super::key::Key;
-use super::later_fields::{self, CORE_SLOT, CORES, MOVED_CORE_SLOTS};
 use super::shard::ShardState;
 use super::store::Step;
 use super::values::{Gone, Node, Spec};
@@ -23,48 +21,32 @@ use crate::cores::{CoreLoads, default_core};
 use crate::placement::hash_of;
 use crate::{NodeIdx, ShardedSpec};
 
-/// Feature flag: the broker gives shards to cores by their slots.
-pub const CORE_SLOTS: &str = "core-slots";
-/// Feature flag: the broker follows moved slots.
-pub(super) const MOVED_SLOTS: &str = "moved-slots";
-
 /// Further shards of a name get no slot, which bounds its tombstone. So many are even without one.
 pub(super) const MAX_SLOTS: u32 = 2048;
 
 impl Node {
-    pub fn with_cores(mut self, cores: usize) -> Self {
-        CORES.set(&mut self.unknown, Some(&(cores as u64)));
-        self
-    }
-
-    fn cores(&self) -> Option<u16> {
-        let cores = CORES.get(&self.unknown)?;
-        (1..=256).contains(&cores).then_some(cores as u16)
+    fn valid_cores(&self) -> Option<u16> {
+        self.cores.filter(|cores| (1..=256).contains(cores))
     }
 }
 
 impl ShardState {
     pub(super) fn set_slot(&mut self, id: &ShardId, slot: u32) {
         if id.shard < MAX_SLOTS {
-            CORE_SLOT.set(&mut self.unknown, Some(&slot));
+            self.core_slot = Some(slot);
         }
     }
 }
 
-fn parse_slot(value: &Value) -> Option<u32> {
-    value.as_u64()?.try_into().ok()
-}
-
 fn first_slot(shard: &ShardId, gone: Option<&Gone>, state: Option<&ShardState>) -> Option<u32> {
-    let all = gone.and_then(|gone| later_fields::CORE_SLOTS.json(&gone.unknown));
-    match all.and_then(|all| all.get(shard.shard as usize)) {
-        Some(kept) => parse_slot(kept),
-        None => CORE_SLOT.get(&state?.unknown),
+    match gone.and_then(|gone| gone.core_slots.get(shard.shard as usize)) {
+        Some(kept) => *kept,
+        None => state?.core_slot,
     }
 }
 
-fn moved_slot(shard: &ShardId, moved: &[Value]) -> Option<u32> {
-    parse_slot(moved.get(shard.shard as usize)?)
+fn moved_slot(shard: &ShardId, moved: &[Option<u32>]) -> Option<u32> {
+    *moved.get(shard.shard as usize)?
 }
 
 fn core_at(shard: &ShardId, slot: Option<u32>, cores: u16) -> u16 {
@@ -78,22 +60,20 @@ impl View {
     /// The broker's number of cores; 1 if it has registered none.
     pub(super) fn core_count(&self, node: &NodeId) -> u16 {
         let node = self.nodes.get(node);
-        node.and_then(|node| node.cores()).unwrap_or(1)
+        node.and_then(|node| node.valid_cores()).unwrap_or(1)
     }
 
-    /// The shard's core on a broker of this release that starts with that many cores.
+    /// The shard's core on a broker that starts with that many cores.
     pub(crate) fn core_of(&self, shard: &ShardId, cores: u16) -> u16 {
-        match moved_slot(shard, self.moved_slots(&Name::of(shard))) {
-            Some(slot) => core_at(shard, Some(slot), cores),
-            None => self.first_core_of(shard, cores),
-        }
-    }
-
-    /// The same on a broker that lacks [`MOVED_SLOTS`].
-    pub(super) fn first_core_of(&self, shard: &ShardId, cores: u16) -> u16 {
-        let gone = self.gone.get(&Name::of(shard)).map(|it| &**it);
+        let name = Name::of(shard);
+        let gone = self.gone.get(&name).map(|it| &**it);
         let state = self.shards.get(shard).map(|it| &**it);
-        core_at(shard, first_slot(shard, gone, state), cores)
+        let moved = moved_slot(shard, self.moved_slots(&name));
+        core_at(
+            shard,
+            moved.or_else(|| first_slot(shard, gone, state)),
+            cores,
+        )
     }
 
     /// [`Self::core_of`] for all shards of a stream or cache of this view's catalog.
@@ -117,26 +97,25 @@ impl View {
         })
     }
 
-    /// By shard number, with a null for a shard that has its first slot.
-    fn moved_slots(&self, name: &Name) -> &[Value] {
-        let of_spec = self
-            .specs
-            .get(name)
-            .and_then(|it| MOVED_CORE_SLOTS.json(&it.unknown));
-        let moved = of_spec.or_else(|| MOVED_CORE_SLOTS.json(&self.gone.get(name)?.unknown));
-        moved.and_then(Value::as_array).map_or(&[], Vec::as_slice)
+    /// By shard number, with `None` for a shard that has its first slot.
+    fn moved_slots(&self, name: &Name) -> &[Option<u32>] {
+        match (self.specs.get(name), self.gone.get(name)) {
+            (Some(spec), _) if !spec.moved_core_slots.is_empty() => &spec.moved_core_slots,
+            (_, Some(gone)) => &gone.moved_core_slots,
+            (_, None) => &[],
+        }
     }
 
     /// The write that gives these shards, named by their numbers, these slots.
     pub(super) fn move_slots(&self, name: &Name, slots: &[(u32, u32)]) -> Option<Step> {
         let old = self.specs.get(name)?;
-        let mut moved = Vec::from_iter(self.moved_slots(name).iter().map(parse_slot));
+        let mut moved = self.moved_slots(name).to_vec();
         for &(shard, slot) in slots {
             moved.resize(moved.len().max(shard as usize + 1), None);
             moved[shard as usize] = Some(slot);
         }
         let mut spec = Spec::clone(old);
-        MOVED_CORE_SLOTS.set(&mut spec.unknown, Some(&moved));
+        spec.moved_core_slots = moved;
         Some(Step::put(&Key::Spec(name.clone()), old.revision, &spec))
     }
 
@@ -145,7 +124,7 @@ impl View {
         let mut digest = None;
         for name in BTreeSet::from_iter(self.specs.keys().chain(self.gone.keys())) {
             for (shard, slot) in (0..).zip(self.moved_slots(name)) {
-                if let Some(slot) = slot.as_u64() {
+                if let Some(slot) = slot.map(u64::from) {
                     let earlier = digest.unwrap_or(0);
                     digest = Some(mix(mix(earlier ^ hash_of(&name.shard(shard))) ^ slot));
                 }
@@ -155,14 +134,10 @@ impl View {
     }
 
     /// Adds to a name's next tombstone its moved slots, and the first slots that its last one lacks. A shard without a
-    /// slot gets a null.
+    /// slot gets `None`.
     pub(super) fn keep_slots(&self, name: &Name, gone: &mut Gone) {
-        let moved = Vec::from_iter(self.moved_slots(name).iter().map(parse_slot));
-        if !moved.is_empty() {
-            MOVED_CORE_SLOTS.set(&mut gone.unknown, Some(&moved));
-        }
-        let kept = later_fields::CORE_SLOTS.get(&gone.unknown);
-        let mut slots = kept.unwrap_or_default();
+        gone.moved_core_slots = self.moved_slots(name).to_vec();
+        let mut slots = gone.core_slots.clone();
         for (id, state) in self.shards_of(name) {
             let slot = first_slot(id, Some(gone), Some(state));
             if slot.is_some() && (slots.len() as u32..MAX_SLOTS).contains(&id.shard) {
@@ -170,9 +145,7 @@ impl View {
                 slots.push(slot);
             }
         }
-        if !slots.is_empty() {
-            later_fields::CORE_SLOTS.set(&mut gone.unknown, Some(&slots));
-        }
+        gone.core_slots = slots;
     }
 }
 
@@ -189,7 +162,7 @@ impl<'a> NewSlots<'a> {
         let known = || {
             view.nodes
                 .iter()
-                .filter_map(|(id, node)| Some((id, node.cores()?)))
+                .filter_map(|(id, node)| Some((id, node.valid_cores()?)))
         };
         let mut slots = Self {
             view,

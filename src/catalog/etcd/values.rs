@@ -7,56 +7,27 @@ use std::fmt;
 use std::sync::Arc;
 
 use felix_uring_protocol::ids::{Generation, NodeId};
+use felix_uring_protocol::limits::{MAX_RETENTION_AGE_S, MAX_RETENTION_BYTES};
 use felix_uring_protocol::wire::routing::Routing;
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::de::{DeserializeOwned, Error};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::deferred_quorum::DEFERRED_QUORUM;
 use super::disks::Disks;
-use super::dormant::{REMOVAL_GRACE, RESTORES};
-use super::later_fields;
-use super::planner::STAND_INS;
+use super::dormant::{Kept, Restore};
+use super::features::NEEDED;
 use super::removal::Fence;
-use super::slots::{CORE_SLOTS, MOVED_SLOTS};
 use super::store::Revision;
-use crate::queue::WORK_QUEUES;
+use crate::guard::Limits;
+use crate::issuer_options::TrustOptions;
+use crate::queue::QueueSettings;
 use crate::trust::Trust;
 use crate::{Consistency, Quotas, TenantPolicy};
 
 const VERSION: u64 = 1;
-const IN_SYNC_REPLICAS: &str = "in-sync-replicas";
-/// Feature flag: the broker confirms in etcd that it has stopped serving a removed stream or cache. No cluster requires
-/// this feature, so older releases can still join.
-pub(crate) const FENCES_REMOVALS: &str = "fences-removals";
-/// Feature flag: the broker's leader leases last a quarter as long as those of older releases.
-pub const SHORT_LEASES: &str = "short-leases";
-/// Feature flag: the broker enforces tenants' token revocations, suspensions and quotas. While a tenant has any of
-/// these, brokers without the feature cannot join.
-pub const TENANT_RESTRICTIONS: &str = "tenant-restrictions";
-/// Feature flag: the broker fetches keys and accepts the tokens of issuers. Others refuse such tokens.
-pub const IDENTITY_PROVIDERS: &str = "identity-providers";
-/// Feature flag: the broker obeys an issuer's `audience_claim` and its keys in the catalog.
-pub const ISSUER_OPTIONS: &str = "issuer-options";
-/// The features that this release supports. They are checked against [`Cluster::needs`] and registered in
-/// [`Node::features`].
-pub(crate) const FEATURES: &[&str] = &[
-    IN_SYNC_REPLICAS,
-    FENCES_REMOVALS,
-    SHORT_LEASES,
-    CORE_SLOTS,
-    TENANT_RESTRICTIONS,
-    RESTORES,
-    REMOVAL_GRACE,
-    IDENTITY_PROVIDERS,
-    ISSUER_OPTIONS,
-    STAND_INS,
-    MOVED_SLOTS,
-    WORK_QUEUES,
-    DEFERRED_QUORUM,
-];
 /// The most shards in one cluster.
 pub const MAX_SHARDS: usize = 100_000;
 
+/// The fields that later releases add to a value.
 pub type Unknown = serde_json::Map<String, serde_json::Value>;
 
 #[derive(Serialize, Deserialize)]
@@ -122,7 +93,10 @@ pub struct Cluster {
     /// Features without which a broker may not join.
     pub needs: Vec<String>,
     pub limits: PlannerLimits,
-    #[serde(flatten, deserialize_with = "later_fields::of_cluster")]
+    /// Digests of the keys and issuers that removed tenants have trusted, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed_keys: Vec<Id>,
+    #[serde(flatten)]
     pub unknown: Unknown,
 }
 
@@ -133,17 +107,11 @@ impl Cluster {
             name,
             epoch: 1,
             state,
-            needs: vec![IN_SYNC_REPLICAS.to_owned()],
+            needs: NEEDED.map(str::to_owned).into(),
             limits: PlannerLimits::default(),
+            removed_keys: Vec::new(),
             unknown: Unknown::new(),
         }
-    }
-
-    /// Sets whether brokers need `TENANT_RESTRICTIONS` to join. That keeps out releases that ignore the restrictions.
-    pub fn set_restricted(&mut self, is_restricted: bool) {
-        self.needs.retain(|it| it != TENANT_RESTRICTIONS);
-        self.needs
-            .extend(is_restricted.then(|| TENANT_RESTRICTIONS.to_owned()));
     }
 }
 
@@ -178,7 +146,13 @@ pub struct PlannerLimits {
     /// The most concurrent hand-overs from one broker. The planner multiplies it by 1 + the cluster's shards / 1000, at
     /// most by 40.
     pub handovers_at_once: usize,
-    #[serde(flatten, deserialize_with = "later_fields::of_limits")]
+    /// Seconds for which a removal can be undone, if an operator has chosen them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub removal_grace_s: Option<u64>,
+    /// `return_after_s` is an operator's choice, although it equals the old default.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub return_after_is_chosen: bool,
+    #[serde(flatten)]
     pub unknown: Unknown,
 }
 
@@ -191,6 +165,8 @@ impl Default for PlannerLimits {
             move_bytes_per_second: 50_000_000,
             copies_at_once: 2,
             handovers_at_once: 10,
+            removal_grace_s: None,
+            return_after_is_chosen: false,
             unknown: Unknown::new(),
         }
     }
@@ -211,7 +187,10 @@ pub struct Node {
     pub weight: u8,
     pub intent: Intent,
     pub features: Vec<String>,
-    #[serde(flatten, deserialize_with = "later_fields::of_node")]
+    /// The broker's data cores when it last registered.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cores: Option<u16>,
+    #[serde(flatten)]
     pub unknown: Unknown,
 }
 
@@ -253,7 +232,8 @@ pub struct Holder {
 }
 
 /// A stream or cache. The planner creates its shards.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Spec {
     pub shards: u32,
     pub replicas: u16,
@@ -267,26 +247,90 @@ pub struct Spec {
     /// was none.
     pub first_generation: Generation,
     /// The offset at which the shards' logs start, above every offset of a removed stream or cache of the same name.
+    #[serde(default)]
     pub first_offset: u64,
+    /// The name is `leader` only until its new replicas are filled.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub becomes_quorum: bool,
+    /// How many replicas were wanted, and to how many they were lowered for lack of brokers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lowered_replicas: Option<(u16, u16)>,
+    /// The slots that a rebalance gave to shards, by shard number.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub moved_core_slots: Vec<Option<u32>>,
+    #[serde(default, skip_serializing_if = "QueueSettings::is_default")]
+    pub queue: QueueSettings,
+    /// The id of the finished restore that created the name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restored: Option<String>,
+    /// The restore that is writing the name's logs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restoring: Option<Restore>,
+    #[serde(flatten)]
     pub unknown: Unknown,
 }
 
-/// The JSON of a [`Spec`], field by field. The `queue` module adds what protects a work queue from older releases.
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Spec")]
-pub(crate) struct SpecFields {
-    shards: u32,
-    replicas: u16,
-    routing: Routing,
-    consistency: Consistency,
-    retention_bytes: Option<u64>,
-    retention_age_s: Option<u64>,
-    all_in_sync: bool,
-    first_generation: Generation,
-    #[serde(default)]
-    first_offset: u64,
-    #[serde(flatten, deserialize_with = "later_fields::of_spec")]
-    unknown: Unknown,
+impl Spec {
+    /// The first use of a name, with default settings.
+    pub fn new(shards: u32, replicas: u16) -> Self {
+        Self {
+            shards,
+            replicas,
+            routing: Routing::Modulo,
+            consistency: Consistency::default_for(replicas),
+            retention_bytes: None,
+            retention_age_s: None,
+            all_in_sync: false,
+            first_generation: Generation(0),
+            first_offset: 0,
+            becomes_quorum: false,
+            lowered_replicas: None,
+            moved_core_slots: Vec::new(),
+            queue: QueueSettings::default(),
+            restored: None,
+            restoring: None,
+            unknown: Unknown::new(),
+        }
+    }
+
+    /// What was declared, without the notes that this cluster's planner and restores have added.
+    pub fn without_notes(&self) -> Self {
+        Self {
+            becomes_quorum: false,
+            lowered_replicas: None,
+            moved_core_slots: Vec::new(),
+            restored: None,
+            restoring: None,
+            unknown: Unknown::new(),
+            ..self.clone()
+        }
+    }
+}
+
+impl Serialize for Spec {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        Self::serialize(self, to)
+    }
+}
+
+/// For a stream with `keep_for`, 0.7.0 stores the largest possible retention, and the real limits in `queue_retention`.
+impl<'de> Deserialize<'de> for Spec {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        // `remote = "Self"` makes the derived code an inherent function, which this calls.
+        let mut spec = Self::deserialize(from)?;
+        let Some(real) = spec.unknown.remove("queue_retention") else {
+            return Ok(spec);
+        };
+        let real = Limits::deserialize(real).map_err(D::Error::custom)?;
+        // Any other limit was set later, by a command of a release before 0.7.0.
+        if spec.retention_bytes == Some(MAX_RETENTION_BYTES) {
+            spec.retention_bytes = real.bytes;
+        }
+        if spec.retention_age_s == Some(MAX_RETENTION_AGE_S) {
+            spec.retention_age_s = real.age_s;
+        }
+        Ok(spec)
+    }
 }
 
 /// A removed stream or cache.
@@ -302,7 +346,16 @@ pub struct Gone {
     /// The brokers that may still be serving the name; `None` once there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fence: Option<Fence>,
-    #[serde(flatten, deserialize_with = "later_fields::of_gone")]
+    /// The first slots of the shards, by shard number.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub core_slots: Vec<Option<u32>>,
+    /// What an undo needs, until the grace period ends.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kept: Option<Box<Kept>>,
+    /// As in [`Spec`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub moved_core_slots: Vec<Option<u32>>,
+    #[serde(flatten)]
     pub unknown: Unknown,
 }
 
@@ -320,7 +373,12 @@ pub struct TenantKeys {
     pub revoked: BTreeMap<String, u64>,
     #[serde(flatten)]
     pub trust: Trust,
-    #[serde(flatten, deserialize_with = "later_fields::of_tenant")]
+    #[serde(default, skip_serializing_if = "TrustOptions::is_empty")]
+    pub issuer_options: TrustOptions,
+    /// Digests of the keys and issuers that the tenant no longer trusts, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed_keys: Vec<Id>,
+    #[serde(flatten)]
     pub unknown: Unknown,
 }
 
@@ -341,4 +399,34 @@ pub struct PublicKey {
     pub kid: String,
     /// Ed25519, in unpadded base64url.
     pub x: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The value with more fields, as a broker would read it.
+    fn with<T: Serialize + DeserializeOwned>(value: &T, fields: &str) -> Result<T, String> {
+        decode(&encode(value).replacen('{', &format!("{{{fields},"), 1))
+    }
+
+    #[test]
+    fn a_field_of_another_type_is_damage() {
+        for error in [
+            with(&PlannerLimits::default(), r#""removal_grace_s":"7200""#).unwrap_err(),
+            with(&Node::default(), r#""cores":-1"#).unwrap_err(),
+            with(&Gone::default(), r#""core_slots":[1,"2"]"#).unwrap_err(),
+            with(&TenantKeys::default(), r#""issuer_options":[]"#).unwrap_err(),
+            with(&Spec::new(1, 1), r#""queue_retention":7"#).unwrap_err(),
+        ] {
+            assert!(error.contains("damaged"), "{error}");
+        }
+    }
+
+    #[test]
+    fn fields_of_the_right_type_and_of_later_releases_are_kept() {
+        let gone = with(&Gone::default(), r#""core_slots":[null,2],"later":{}"#).unwrap();
+        assert_eq!(gone.core_slots, [None, Some(2)]);
+        assert!(encode(&gone).ends_with(r#""core_slots":[null,2],"later":{}}"#));
+    }
 }

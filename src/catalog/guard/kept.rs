@@ -7,7 +7,6 @@ use std::time::Duration;
 use felix_uring_protocol::time::MonoTime;
 
 use crate::Catalog;
-use crate::queue::queue_of;
 
 /// The groups for which records are kept, by the title of their stream. Streams without any are left out.
 pub(super) type KeptGroups = BTreeMap<String, BTreeSet<String>>;
@@ -27,7 +26,7 @@ impl Removals {
     ) {
         let earlier = std::mem::take(&mut self.0);
         for spec in catalog.streams() {
-            let wanted = &queue_of(catalog, &spec.shard_id(0)).keep_for;
+            let wanted = &spec.queue.keep_for;
             if wanted.is_empty() && in_force.is_empty() {
                 continue;
             }

@@ -32,7 +32,7 @@ use serde::{Deserialize, Serialize};
 use super::declared::title_of;
 use super::etcd::values::ClusterState;
 use super::layout::{Layout, Pinned, Shape, ShardChange};
-use super::queue::queue_of;
+use super::queue::index_queues;
 use super::transition::{faults, generation_fault, shard_fault};
 use super::{Assignment, Catalog, CatalogError, Consistency, NodeInfo};
 
@@ -428,15 +428,15 @@ impl Guard {
                 spec.consistency = Consistency::Leader;
             }
             if let Some(groups) = known.and_then(|known| known.keep_for.get(&title)) {
-                let first = spec.shard_id(0);
-                let queue = queue_of(accepted, &first).clone();
-                catalog.queues.set_in_force(&first, queue, groups);
+                spec.removed_groups = groups - &spec.queue.keep_for;
+                spec.queue.keep_for.extend(groups.iter().cloned());
             }
             if let Some(limits) = known.and_then(|known| known.retention.get(&title)) {
                 spec.retention.bytes = limits.bytes;
                 spec.retention.age = limits.age_s.map(Duration::from_secs);
             }
         }
+        catalog.queue_index = index_queues(&catalog.sharded);
         catalog
     }
 }

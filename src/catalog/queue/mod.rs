@@ -1,8 +1,7 @@
 //! The settings that make a stream a work queue: for which groups it keeps records, and in which order and at which pace
 //! its groups get them.
 //!
-//! The released types of the catalog cannot grow, so the settings are kept beside the streams. `text` reads and writes
-//! them as people do, and `stored` as etcd and backups hold them.
+//! `text` reads and writes them as people do, and `stored` as etcd and backups hold them.
 
 mod stored;
 #[cfg(test)]
@@ -12,17 +11,14 @@ mod text;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::limits::{MAX_GROUP_NAME_BYTES, MAX_RETENTION_BYTES};
 use serde::{Deserialize, Serialize};
 
-use super::{Catalog, NameMap};
+use super::{Catalog, NameMap, ShardedSpec};
 
 use stored::Stored;
 
-pub(super) use stored::is_used;
-pub use stored::{WORK_QUEUES, queue_of_spec, set_queue, spec_with_queue};
 pub(super) use text::read_queue;
 pub use text::{FileKeys, group_warning, parse_delay, parse_timeout};
 
@@ -147,81 +143,45 @@ impl QueueSettings {
     }
 }
 
-/// The settings of the streams that have any, by [`ShardId::stream_digest`], so that a look-up needs no owned name.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Queues(NameMap<u64, Vec<Queue>>);
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Queue {
-    name: Name,
-    settings: QueueSettings,
-    /// The groups of `keep_for` that are there only for their grace period.
-    removed: BTreeSet<String>,
+/// The `queue_index` of a catalog with these streams and caches.
+pub(super) fn index_queues(sharded: &[ShardedSpec]) -> NameMap<u64, usize> {
+    let queues = (0..)
+        .zip(sharded)
+        .filter(|(_, spec)| !spec.queue.is_default());
+    queues
+        .map(|(place, spec)| (spec.shard_id(0).stream_digest(), place))
+        .collect()
 }
 
-impl Queues {
-    /// Replaces the settings of the stream to which `shard` belongs.
-    pub(super) fn set(&mut self, shard: &ShardId, settings: QueueSettings) {
-        self.set_in_force(shard, settings, &BTreeSet::new());
-    }
-
-    /// The same for a stream whose records are kept for `kept`, whether or not `settings` still name those groups.
-    pub(super) fn set_in_force(
-        &mut self,
-        shard: &ShardId,
-        mut settings: QueueSettings,
-        kept: &BTreeSet<String>,
-    ) {
-        let removed = kept - &settings.keep_for;
-        settings.keep_for.extend(removed.iter().cloned());
-        let digest = shard.stream_digest();
-        let mut alike = self.0.remove(&digest).unwrap_or_default();
-        alike.retain(|queue| !is_shard_of(shard, &queue.name));
-        if !settings.is_default() {
-            alike.push(Queue {
-                name: Name::of(shard),
-                settings,
-                removed,
-            });
-        }
-        if !alike.is_empty() {
-            self.0.insert(digest, alike);
-        }
-    }
-
-    pub(super) fn values(&self) -> impl Iterator<Item = &QueueSettings> {
-        self.0.values().flatten().map(|queue| &queue.settings)
-    }
-
-    #[inline]
-    fn get(&self, shard: &ShardId) -> Option<&Queue> {
-        let alike = self.0.get(&shard.stream_digest())?;
-        alike.iter().find(|queue| is_shard_of(shard, &queue.name))
-    }
-}
-
-fn is_shard_of(shard: &ShardId, name: &Name) -> bool {
-    name.kind == shard.kind
-        && name.name == shard.name
-        && name.namespace == shard.namespace
-        && name.tenant == shard.tenant
+/// The shard's stream, if that may have queue settings.
+#[inline]
+fn find_queue<'a>(catalog: &'a Catalog, shard: &ShardId) -> Option<&'a ShardedSpec> {
+    let is_own = |spec: &&ShardedSpec| {
+        spec.kind == shard.kind
+            && spec.name == shard.name
+            && spec.namespace == shard.namespace
+            && spec.tenant == shard.tenant
+    };
+    let likely = &catalog.sharded[*catalog.queue_index.get(&shard.stream_digest())?];
+    // Of two streams whose digests collide, the index has one.
+    Some(likely)
+        .filter(is_own)
+        .or_else(|| catalog.sharded.iter().find(is_own))
 }
 
 /// The settings of the shard's stream; the default if it has none or does not exist. In the catalog of a running broker,
 /// `keep_for` includes the removed groups whose grace period has not ended.
 #[inline]
 pub fn queue_of<'a>(catalog: &'a Catalog, shard: &ShardId) -> &'a QueueSettings {
-    let queue = catalog.queues.get(shard);
-    queue.map_or(&NO_QUEUE, |queue| &queue.settings)
+    find_queue(catalog, shard).map_or(&NO_QUEUE, |stream| &stream.queue)
 }
 
 /// The groups of the stream's `keep_for` that have been removed, and whose grace period has not ended.
 pub fn removed_groups<'a>(catalog: &'a Catalog, shard: &ShardId) -> &'a BTreeSet<String> {
-    let queue = catalog.queues.get(shard);
-    queue.map_or(&NO_QUEUE.keep_for, |queue| &queue.removed)
+    find_queue(catalog, shard).map_or(&NO_QUEUE.keep_for, |stream| &stream.removed_groups)
 }
 
 /// Whether any stream of the catalog has queue settings.
 pub fn has_queues(catalog: &Catalog) -> bool {
-    !catalog.queues.0.is_empty()
+    !catalog.queue_index.is_empty()
 }

@@ -1,17 +1,17 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::NodeId;
 use felix_uring_protocol::limits::MAX_RETENTION_AGE_S;
 use felix_uring_protocol::time::MonoTime;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::etcd::dormant::Kept;
 use crate::etcd::import::{self, Declarations};
 use crate::etcd::key::Key;
 use crate::etcd::store::{Change, Entry};
-use crate::etcd::values::{Cluster, ClusterState, Gone, Id, Spec, decode, encode};
+use crate::etcd::values::{Spec, decode, encode};
 use crate::etcd::{export, view::View};
 use crate::guard::{Grace, Guard, Identity, Limits, Stored as StoredLogs};
 use crate::{CorePins, RouteBuilder, describe_changes, parse_catalog};
@@ -144,63 +144,22 @@ fn a_value_in_etcd_that_is_out_of_range_is_damage() {
 }
 
 #[test]
-fn an_older_release_reads_that_a_kept_stream_keeps_everything() {
+fn the_retention_that_0_7_stores_beside_the_largest_limits_is_read() {
     let spec = spec(&imported(ALL));
-    assert_eq!(spec.retention_age_s, Some(3600));
     let mut stored: Value = serde_json::from_str(&encode(&spec)).unwrap();
-    assert_eq!(stored["retention_bytes"], MAX_RETENTION_BYTES);
-    assert_eq!(stored["retention_age_s"], MAX_RETENTION_AGE_S);
+    assert_eq!(stored["retention_age_s"], 3600);
+    stored["retention_bytes"] = MAX_RETENTION_BYTES.into();
+    stored["retention_age_s"] = MAX_RETENTION_AGE_S.into();
+    stored["queue_retention"] = json!({ "bytes": null, "age_s": 3600 });
+    assert_eq!(decode(&stored.to_string()), Ok(spec.clone()));
 
-    // An older `cluster set --retention-bytes 0` changes that field and preserves the others.
+    // An older `cluster set --retention-bytes 0` has changed that field and preserved the others.
     stored["retention_bytes"] = 0.into();
     let changed = Spec {
         retention_bytes: Some(0),
-        ..spec.clone()
+        ..spec
     };
     assert_eq!(decode(&stored.to_string()), Ok(changed));
-
-    let mut plain = spec;
-    set_queue(&mut plain, &QueueSettings::default());
-    let text = encode(&plain);
-    assert!(text.contains(r#""retention_age_s":3600"#) && !text.contains("queue"));
-}
-
-#[test]
-fn older_brokers_are_kept_out_for_as_long_as_a_queue_exists_or_can_come_back() {
-    let mut view = imported(ALL);
-    let cluster = Cluster::new(Id(1), None, ClusterState::Running);
-    apply(&mut view, Change::put(&Key::Cluster, &cluster, None));
-    let is_needed = |view: &mut View| {
-        for change in view
-            .release_features()
-            .into_iter()
-            .flat_map(|step| step.changes)
-        {
-            apply(view, change);
-        }
-        let needs = &view.cluster.as_ref().unwrap().needs;
-        needs.iter().any(|feature| feature == WORK_QUEUES)
-    };
-    assert!(is_needed(&mut view));
-
-    let kept = Kept {
-        spec: spec(&view),
-        grace_s: 1,
-        removed_s: 0,
-        epoch: 1,
-        written: BTreeSet::new(),
-        tenant: None,
-        unknown: Default::default(),
-    };
-    let key = Key::Gone(Name::of(&jobs()));
-    view.specs.clear();
-    let gone = Gone::default().with_kept(Some(&kept));
-    apply(&mut view, Change::put(&key, &gone, None));
-    assert!(is_needed(&mut view));
-    assert_eq!(view.gone[&Name::of(&jobs())].kept(), Some(kept));
-
-    apply(&mut view, Change::put(&key, &Gone::default(), None));
-    assert!(!is_needed(&mut view));
 }
 
 #[test]
@@ -234,7 +193,7 @@ fn the_routes_of_a_stream_change_when_its_grace_period_ends() {
     let mut guard = guard(None);
     guard.accept(&view.catalog("etcd".into()), MonoTime::ZERO);
     let mut plain = spec(&view);
-    set_queue(&mut plain, &QueueSettings::default());
+    plain.queue = QueueSettings::default();
     let key = Key::Spec(Name::of(&jobs()));
     apply(&mut view, Change::put(&key, &plain, None));
     let catalog = view.catalog("etcd".into());

@@ -39,9 +39,6 @@ pub(super) struct CreateArgs {
     transfer: Transfer,
 }
 
-/// The default rate for brokers of an older release, which serve backups ahead of their clients.
-const UNSCHEDULED_RATE: u64 = 16 << 20;
-
 /// A backup before its manifest is written.
 struct Draft<'a> {
     directory: &'a Directory,
@@ -79,12 +76,7 @@ pub(super) fn run(args: &CreateArgs, out: &mut dyn Write) -> Result<()> {
     let specs = catalog.specs.iter();
     let shards =
         Vec::from_iter(specs.flat_map(|(name, spec)| (0..spec.shards).map(|it| name.shard(it))));
-    let default_rate = if survey.has_older_brokers {
-        UNSCHEDULED_RATE
-    } else {
-        0
-    };
-    let pool = Pool::new(transfer.jobs, args.rate.unwrap_or(default_rate));
+    let pool = Pool::new(transfer.jobs, args.rate.unwrap_or(0));
     let small = pool.small_shards(&cluster, &shards)?;
     let saved = pool.run_shards(
         (&cluster, transfer.timeout),
@@ -194,7 +186,8 @@ impl<'a> Draft<'a> {
             .keys()
             .filter(|it| !survey.brokers.contains_key(*it))
         {
-            let warning = "the catalog was not compared with what these brokers serve, because they are down or run an older release";
+            let warning =
+                "the catalog was not compared with what these brokers serve, because they are down";
             draft.findings.warn(warning, node);
         }
         for gap in &survey.differences {

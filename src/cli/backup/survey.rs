@@ -21,9 +21,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 pub(super) struct Survey {
     pub view: Arc<View>,
-    /// Brokers that are down, or run an older release, are absent.
+    /// Brokers that are down are absent.
     pub brokers: BTreeMap<NodeId, BrokerFacts>,
-    pub has_older_brokers: bool,
     /// The selected names and tenants that `view` does not have as brokers serve them.
     pub differences: Vec<Gap>,
 }
@@ -34,16 +33,14 @@ impl Survey {
         let mut nodes = Vec::from_iter(view.nodes.keys().cloned());
         // Any core can answer, so any name serves as the address.
         let anywhere = Name::parse_shard("stream/any/any/any/0").expect("a valid name");
-        let mut has_older_brokers = false;
         loop {
             let answers = Pool::new(JOBS, 0).run("brokers asked", &nodes, |worker, node| {
                 let facts = worker
                     .link(cluster, node)
                     .and_then(|it| it.inquire(&anywhere));
-                Ok(facts.ok().map(|it| Some((node.clone(), it?))))
+                Ok(facts.ok().flatten().map(|facts| (node.clone(), facts)))
             })?;
-            has_older_brokers |= answers.iter().flatten().any(Option::is_none);
-            let brokers = BTreeMap::from_iter(answers.into_iter().flatten().flatten());
+            let brokers = BTreeMap::from_iter(answers.into_iter().flatten());
             let view = cluster.reload()?;
             let all = brokers
                 .iter()
@@ -56,7 +53,6 @@ impl Survey {
                 return Ok(Self {
                     view,
                     brokers,
-                    has_older_brokers,
                     differences,
                 });
             }
@@ -105,7 +101,7 @@ fn differences(view: &View, selection: &Selection, node: &NodeId, facts: &Broker
     {
         let (key, expected) = (
             Key::Tenant(id.clone()),
-            full_access_digest(&tenant.keys, &tenant.policy(), &tenant.trust_options()),
+            full_access_digest(&tenant.keys, &tenant.policy(), &tenant.issuer_options),
         );
         if facts
             .access

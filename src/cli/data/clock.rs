@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use felix_uring_client::{Client, Fault};
+use felix_uring_client::Client;
 use felix_uring_protocol::units::seconds_with_unit;
 use felix_uring_protocol::wire::client::messages::{ClockReading, ClockRequest};
 
@@ -21,7 +21,7 @@ pub(crate) struct PositionOrAge {
 /// A position by the brokers' clock.
 pub(super) struct Dated {
     pub position: Position,
-    /// The brokers' time, if the position is a time and their release tells it.
+    /// The brokers' time, if the position is a time.
     pub now_us: Option<u64>,
 }
 
@@ -45,7 +45,7 @@ impl PositionOrAge {
     /// Asks the leader of `shard` for the time, if that is needed.
     pub(super) async fn dated(self, client: &Client, shard: u32) -> Result<Dated> {
         let now_us = match self.position {
-            Position::Time(_) => brokers_time_us(client, shard).await?,
+            Position::Time(_) => Some(brokers_time_us(client, shard).await?),
             _ => None,
         };
         let position = match now_us.zip(self.age_s) {
@@ -58,16 +58,8 @@ impl PositionOrAge {
     }
 }
 
-async fn brokers_time_us(client: &Client, shard: u32) -> Result<Option<u64>> {
+async fn brokers_time_us(client: &Client, shard: u32) -> Result<u64> {
     let request = ClockRequest { request_id: 0 };
-    match client.call::<ClockReading>(shard, &request).await {
-        Ok(reading) => Ok(Some(reading.now_micros)),
-        Err(Fault::Unsupported) => {
-            tracing::warn!(
-                "the broker's release does not tell its time, so this host's clock is trusted"
-            );
-            Ok(None)
-        }
-        Err(fault) => Err(fault.into()),
-    }
+    let reading: ClockReading = client.call(shard, &request).await?;
+    Ok(reading.now_micros)
 }

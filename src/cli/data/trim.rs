@@ -70,7 +70,7 @@ impl Trim {
             })
         })
         .await?;
-        check_time(&before, &cuts)?;
+        check_time(&before)?;
 
         let name = client.name.to_string();
         let offsets: u64 = cuts.iter().map(|cut| cut.before - cut.oldest).sum();
@@ -207,24 +207,17 @@ impl Cut {
 }
 
 /// Refuses a time that has not come yet, as from a mistyped year or a wrong clock.
-fn check_time(before: &Dated, cuts: &[Cut]) -> Result<()> {
-    let Position::Time(time_us) = before.position else {
+fn check_time(before: &Dated) -> Result<()> {
+    let (Position::Time(time_us), Some(now_us)) = (before.position, before.now_us) else {
         return Ok(());
     };
-    let deletes_all = cuts.iter().all(|cut| cut.before == cut.end) && cuts.iter().any(Cut::deletes);
-    let doubt = match before.now_us {
-        Some(now_us) if time_us > now_us + CLOCK_SLACK_US => format!(
-            "is in the future of the brokers, whose time is {}",
-            format_time(now_us / SECOND_US)
-        ),
-        None if deletes_all => {
-            "is after the newest record, and may be in the brokers' future".to_owned()
-        }
-        _ => return Ok(()),
-    };
+    if time_us <= now_us + CLOCK_SLACK_US {
+        return Ok(());
+    }
     Err(CommandError::usage(format!(
-        "{} {doubt}; check the time, or delete every record with --all",
-        format_time(time_us / SECOND_US)
+        "{} is in the future of the brokers, whose time is {}; check the time, or delete every record with --all",
+        format_time(time_us / SECOND_US),
+        format_time(now_us / SECOND_US)
     )))
 }
 

@@ -1,10 +1,8 @@
 //! Remembers the keys, key URLs and issuers that were taken from a tenant, and finds the changes that restore access.
 //!
-//! Their digests are stored in the tenant's value in etcd, and move to the cluster's when the tenant is removed. Older
-//! releases preserve the field.
+//! Their digests are stored in the tenant's value in etcd, and move to the cluster's when the tenant is removed.
 
-use felix_uring_catalog::etcd::later_fields::REMOVED_KEYS;
-use felix_uring_catalog::etcd::values::{Cluster, Id, PublicKey, TenantKeys, Unknown};
+use felix_uring_catalog::etcd::values::{Cluster, Id, PublicKey, TenantKeys};
 use felix_uring_catalog::etcd::view::View;
 use felix_uring_catalog::policy::format_time;
 use felix_uring_machines::backup::digest;
@@ -49,7 +47,7 @@ fn anchors(id: &TenantId, tenant: &TenantKeys) -> Vec<Anchor> {
         ));
         anchors.extend(issuer.jwks_url.iter().map(key_set));
     }
-    for key in tenant.trust_options().listed_keys() {
+    for key in tenant.issuer_options.listed_keys() {
         anchors.push(Anchor::new(id, &key.fingerprint, key.title));
     }
     anchors
@@ -62,18 +60,12 @@ fn trusted(id: &TenantId, tenant: &TenantKeys) -> Vec<Id> {
         .collect()
 }
 
-/// Oldest first.
-fn load(fields: &Unknown) -> Vec<Id> {
-    REMOVED_KEYS.get(fields).unwrap_or_default()
-}
-
-fn store(fields: &mut Unknown, digests: &[Id], most: usize) {
-    let newest = digests[digests.len().saturating_sub(most)..].to_vec();
-    REMOVED_KEYS.set(fields, (!newest.is_empty()).then_some(&newest));
+fn newest(digests: &[Id], most: usize) -> Vec<Id> {
+    digests[digests.len().saturating_sub(most)..].to_vec()
 }
 
 fn ever_trusted(id: &TenantId, tenant: &TenantKeys) -> Vec<Id> {
-    [load(&tenant.unknown), trusted(id, tenant)].concat()
+    [tenant.removed_keys.clone(), trusted(id, tenant)].concat()
 }
 
 /// Notes in `new` what it no longer trusts.
@@ -81,20 +73,22 @@ pub(super) fn record_change(id: &TenantId, old: &TenantKeys, new: &mut TenantKey
     let kept = trusted(id, new);
     let mut removed = ever_trusted(id, old);
     removed.retain(|digest| !kept.contains(digest));
-    store(&mut new.unknown, &removed, MAX_PER_TENANT);
+    new.removed_keys = newest(&removed, MAX_PER_TENANT);
 }
 
 /// Notes in `cluster` all that a removed tenant has trusted.
 pub(super) fn record_removal(id: &TenantId, old: &TenantKeys, cluster: &mut Cluster) {
     let added = ever_trusted(id, old);
-    let mut removed = load(&cluster.unknown);
+    let mut removed = cluster.removed_keys.clone();
     removed.retain(|digest| !added.contains(digest));
     removed.extend(added);
-    store(&mut cluster.unknown, &removed, MAX_OF_REMOVED_TENANTS);
+    cluster.removed_keys = newest(&removed, MAX_OF_REMOVED_TENANTS);
 }
 
 pub(crate) fn has_removed(id: &TenantId, tenant: &TenantKeys, key: &PublicKey) -> bool {
-    load(&tenant.unknown).contains(&Anchor::of_key(id, key).digest)
+    tenant
+        .removed_keys
+        .contains(&Anchor::of_key(id, key).digest)
 }
 
 /// What `new` trusts although it was removed in `view`, such as `key "k1"`.
@@ -102,11 +96,11 @@ pub(crate) fn revived(view: &View, id: &TenantId, new: &TenantKeys) -> Vec<Strin
     let mut removed = Vec::from_iter(
         view.cluster
             .iter()
-            .flat_map(|cluster| load(&cluster.unknown)),
+            .flat_map(|cluster| cluster.removed_keys.clone()),
     );
     if let Some(old) = view.tenants.get(id) {
         let current = trusted(id, old);
-        removed.extend(load(&old.unknown));
+        removed.extend(old.removed_keys.clone());
         removed.retain(|digest| !current.contains(digest));
     }
     anchors(id, new)
@@ -169,7 +163,7 @@ pub(crate) fn granted(id: &TenantId, old: &TenantKeys, new: &TenantKeys) -> Vec<
         }
     }
     let describe =
-        |tenant: &TenantKeys| [tenant.trust.describe(), tenant.trust_options().describe()].concat();
+        |tenant: &TenantKeys| [tenant.trust.describe(), tenant.issuer_options.describe()].concat();
     let grants = describe(old);
     for grant in describe(new) {
         if !grants.contains(&grant) {

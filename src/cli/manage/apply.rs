@@ -10,7 +10,6 @@ use clap::Args;
 use felix_uring_catalog::etcd::import::{Declarations, WrittenKeys};
 use felix_uring_catalog::etcd::values::{ClusterState, Spec, TenantKeys};
 use felix_uring_catalog::etcd::view::View;
-use felix_uring_catalog::queue::{queue_of_spec, set_queue};
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::TenantId;
 
@@ -18,7 +17,6 @@ use super::brokers::Admins;
 use super::declare::{expect_room, next_use};
 use super::effects::Effects;
 use super::omitted::Table;
-use super::queue::require_once;
 use super::removal::Remover;
 use super::restore::refuse_restoring;
 use super::session::{Consent, Plan, Store, expect_state, names, refuse_any};
@@ -226,7 +224,6 @@ impl Planner<'_> {
                     plan.expect_within(shown)?;
                     steps.extend(plan.steps);
                 }
-                require_once(&mut steps);
                 Ok(steps)
             })?;
         }
@@ -257,10 +254,10 @@ impl Planner<'_> {
         let verb = if old.is_some() { "change" } else { "create" };
         let old = old.unwrap_or_default();
         let mut new = TenantKeys {
+            removed_keys: old.removed_keys.clone(),
             unknown: old.unknown.clone(),
             ..wanted.clone()
         };
-        new.set_trust_options(&wanted.trust_options());
         // Access is ended in a hurry, and the next routine run must not bring it back.
         let revived = access::revived(view, id, &new);
         if !revived.is_empty() && !self.restores_access {
@@ -360,9 +357,9 @@ impl Planner<'_> {
             replicas,
             retention_bytes: wanted.retention_bytes,
             retention_age_s: wanted.retention_age_s,
+            queue: wanted.queue.clone(),
             ..Spec::clone(old)
         };
-        set_queue(&mut new, &queue_of_spec(&wanted));
         new.set_consistency(wanted.consistency);
         view.defer_quorum(name, &mut new);
         // Steps apply one by one, so a plan that is made again may find only the shards left to change.

@@ -221,7 +221,7 @@ impl Admins {
         sizes
     }
 
-    /// The replicas of all shards. Brokers of an older release do not answer this.
+    /// The replicas of all shards.
     pub(super) fn logs(&self, view: &View) -> Logs {
         #[derive(Deserialize)]
         struct Answer {
@@ -232,7 +232,7 @@ impl Admins {
         Logs(answers.map(|it| (it.node_id, it.logs)).collect())
     }
 
-    /// The replicas of one shard, from brokers of any release.
+    /// The replicas of one shard.
     pub(super) fn replicas_of(&self, view: &View, shard: &ShardId) -> Logs {
         #[derive(Deserialize)]
         struct Answer {

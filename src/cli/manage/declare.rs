@@ -7,9 +7,8 @@ use clap::{Args, value_parser};
 use felix_uring_catalog::etcd::key::Key;
 use felix_uring_catalog::etcd::store::Step;
 use felix_uring_catalog::etcd::values::MAX_SHARDS;
-use felix_uring_catalog::etcd::values::{Cluster, ClusterState, Id, Spec, Unknown};
+use felix_uring_catalog::etcd::values::{Cluster, ClusterState, Id, Spec};
 use felix_uring_catalog::etcd::view::View;
-use felix_uring_catalog::queue::queue_of_spec;
 use felix_uring_catalog::{self as catalog, Consistency};
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, ShardKind, TenantId};
@@ -262,9 +261,7 @@ impl Create {
             let first = (old.first_generation, old.first_offset);
             let mut spec = self.spec(view, name, old.replicas, first)?;
             view.defer_quorum(name, &mut spec);
-            let has_same_queue = queue_of_spec(&spec) == queue_of_spec(old);
-            let unknown = old.unknown.clone();
-            let is_alike = has_same_queue && Spec { unknown, ..spec } == **old;
+            let is_alike = spec.without_notes() == old.without_notes();
             return unchanged(is_alike, &name.to_string());
         }
         let tenant = Key::Tenant(name.tenant.clone());
@@ -287,16 +284,10 @@ impl Create {
         let given = &self.declaration.sharding;
         let replicas = given.replicas.unwrap_or(default_replicas);
         let defaults = Spec {
-            shards: self.shards,
-            replicas,
             routing: self.routing,
-            consistency: Consistency::default_for(replicas),
-            retention_bytes: None,
-            retention_age_s: None,
-            all_in_sync: false,
             first_generation,
             first_offset,
-            unknown: Unknown::new(),
+            ..Spec::new(self.shards, replicas)
         };
         self.declaration.applied_to(view, name, defaults)
     }
@@ -442,7 +433,7 @@ impl Set {
                     .handovers_at_once
                     .map_or(limits.handovers_at_once, usize::from);
                 if let Some(seconds) = given.removal_grace {
-                    limits.set_removal_grace_s(seconds);
+                    limits.removal_grace_s = Some(seconds);
                 }
                 let summary = format!("set the planner's limits to {}", serde_json::json!(limits));
                 Ok(Plan::new(

@@ -8,7 +8,6 @@ use felix_uring_catalog::etcd::export::format_age;
 use felix_uring_catalog::etcd::values::TenantKeys;
 use felix_uring_catalog::etcd::view::View;
 use felix_uring_catalog::policy::format_time;
-use felix_uring_catalog::queue::queue_of_spec;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardKind;
 use serde_json::{Value, json};
@@ -56,7 +55,7 @@ impl List {
             .filter(|it| !it.1.trust.is_empty())
         {
             json["trusts"] = json!(tenant.trust);
-            json["issuer_options"] = json!(tenant.trust_options());
+            json["issuer_options"] = json!(tenant.issuer_options);
         }
         let (mut declared, mut rows) = (Vec::new(), Vec::new());
         let mut queue_rows = Vec::new();
@@ -73,7 +72,7 @@ impl List {
                 "retention_age_s": spec.retention_age_s, "stored_bytes": bytes,
                 "restoring": view.restoring(name).is_some(),
             });
-            let queue = queue_of_spec(spec);
+            let queue = &spec.queue;
             if !queue.is_default() {
                 row["queue"] = json!(queue);
                 let settings = queue.describe().join("; ");
@@ -113,7 +112,7 @@ impl List {
 /// The removals that can be undone, each with the end of its grace period in seconds since the Unix epoch.
 fn kept_until(view: &View) -> impl Iterator<Item = (&Name, u64)> {
     view.kept_names().filter_map(|name| {
-        let kept = view.gone[name].kept()?;
+        let kept = view.gone[name].kept.as_ref()?;
         Some((name, kept.removed_s.saturating_add(kept.grace_s)))
     })
 }

@@ -11,7 +11,6 @@ use felix_uring_catalog::etcd::values::MAX_SHARDS;
 use felix_uring_catalog::etcd::values::{Cluster, ClusterState, Id};
 use felix_uring_catalog::etcd::view::View;
 use felix_uring_catalog::etcd::{export, import};
-use felix_uring_catalog::queue::{WORK_QUEUES, has_queues};
 use felix_uring_catalog::{Catalog, CatalogFile};
 use felix_uring_machines::backup::CatalogDigests;
 use felix_uring_protocol::ids::Name;
@@ -116,10 +115,6 @@ impl Import {
             catalog.cluster().map(str::to_owned),
             ClusterState::Importing,
         );
-        cluster.set_restricted(catalog.policies().any(|(_, it)| it.is_restrictive()));
-        if has_queues(&catalog) {
-            cluster.needs.push(WORK_QUEUES.to_owned());
-        }
         if let Some(earlier) = &view.cluster {
             if view.is_running() || !view.live.is_empty() || earlier.name != cluster.name {
                 return Err(CommandError::usage(
@@ -151,7 +146,7 @@ impl Import {
     }
 }
 
-/// An outdated copy of the file would bring back removed keys or a shorter retention. Older releases do not answer.
+/// An outdated copy of the file would bring back removed keys or a shorter retention.
 fn other_policies(catalog: &Catalog, answers: &[Value]) -> Vec<String> {
     let expected = CatalogDigests::of(catalog);
     let mut faults = Vec::new();

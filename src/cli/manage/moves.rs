@@ -56,7 +56,7 @@ pub(super) fn aim(plan: &mut Plan, id: &ShardId, state: &Versioned<ShardState>, 
     };
     // A rebalance does not make a move less urgent that somebody has ordered.
     if state.goal != next.goal || !plan.is_balancing {
-        next.set_balancing(plan.is_balancing);
+        next.goal_is_balancing = plan.is_balancing;
     }
     if next != **state {
         let leader = goal.first_leads.then(|| &goal.replicas[0]);

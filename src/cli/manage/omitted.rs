@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use felix_uring_catalog::Consistency;
 use felix_uring_catalog::etcd::values::{Spec, TenantKeys};
-use felix_uring_catalog::queue::{queue_of_spec, set_queue};
 
 /// One table of the file.
 pub(super) struct Table<'a> {
@@ -77,8 +76,8 @@ impl<'a> Table<'a> {
             old.retention_age_s,
         );
 
-        let mut queue = queue_of_spec(wanted);
-        let old = queue_of_spec(old);
+        let queue = &mut wanted.queue;
+        let old = old.queue.clone();
         self.keep("keep_for", &mut queue.keep_for, old.keep_for);
         // The limit counts what is kept for those groups, and so ends with the last of them.
         if !queue.keep_for.is_empty() {
@@ -104,7 +103,6 @@ impl<'a> Table<'a> {
             &mut queue.visibility_timeout,
             old.visibility_timeout,
         );
-        set_queue(wanted, &queue);
     }
 
     /// Tells the operator what the cluster has and the file lacks.

@@ -1,24 +1,19 @@
-//! The queue settings of a stream in `create`, `set`, `apply` and restores: their flags, and the check that every broker
-//! obeys them.
+//! The flags for the queue settings of a stream in `create` and `set`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
-use felix_uring_catalog::etcd::key::Key;
-use felix_uring_catalog::etcd::store::{Change, Step};
 use felix_uring_catalog::etcd::values::Spec;
-use felix_uring_catalog::etcd::view::View;
 use felix_uring_catalog::queue::{
-    GroupOrder, MAX_ATTEMPTS, QueueSettings, WORK_QUEUES, parse_delay, parse_timeout,
-    queue_of_spec, set_queue,
+    GroupOrder, MAX_ATTEMPTS, QueueSettings, parse_delay, parse_timeout,
 };
 use felix_uring_protocol::limits::MAX_RETENTION_BYTES;
 
 use super::Result;
 use super::declare::one_of;
-use super::session::{refuse_any, size_up_to};
-use crate::exit::{CommandError, Exit};
+use super::session::size_up_to;
+use crate::exit::CommandError;
 
 /// The new value of a setting. The default value removes the setting.
 #[derive(Debug, Clone, PartialEq)]
@@ -96,7 +91,7 @@ impl QueueFlags {
         fn or<T: Clone>(given: Option<&Given<T>>, old: T) -> T {
             given.map_or(old, |given| given.0.clone())
         }
-        let old = queue_of_spec(spec);
+        let old = spec.queue.clone();
         let new = QueueSettings {
             keep_for: or(self.keep_for.as_ref(), old.keep_for),
             max_backlog_bytes: or(self.max_backlog_bytes.as_ref(), old.max_backlog_bytes),
@@ -111,7 +106,7 @@ impl QueueFlags {
         if let Some(fault) = new.faults().pop() {
             return Err(CommandError::usage(fault));
         }
-        set_queue(spec, &new);
+        spec.queue = new;
         Ok(())
     }
 }
@@ -125,36 +120,4 @@ pub(crate) fn released_groups(old: &BTreeSet<String>, new: &BTreeSet<String>) ->
         )
     };
     old.difference(new).map(warning).collect()
-}
-
-/// Fails unless every broker obeys queue settings. One that is not registered may only be cut off from etcd, and still
-/// lead its shards.
-pub(super) fn refuse_older_brokers(view: &View) -> Result<()> {
-    refuse_any(
-        Exit::Failed,
-        "these brokers run a release that ignores keep_for, max_backlog_bytes and a stream's group settings; \
-         upgrade or remove them first:",
-        &Vec::from_iter(view.lacking(WORK_QUEUES).map(ToString::to_string)),
-    )
-}
-
-/// The change that keeps older brokers out of the cluster, if `new` is the stream's first use of queue settings.
-pub(super) fn requirement(view: &View, old: Option<&Spec>, new: &Spec) -> Result<Option<Change>> {
-    let has_queue = |spec: &Spec| !queue_of_spec(spec).is_default();
-    if !has_queue(new) || old.is_some_and(has_queue) {
-        return Ok(None);
-    }
-    refuse_older_brokers(view)?;
-    Ok(view.require(WORK_QUEUES))
-}
-
-/// Leaves the requirement only in the first step that has it, because a transaction may write a key only once.
-pub(super) fn require_once(steps: &mut [Step]) {
-    let cluster = Key::Cluster.to_string();
-    let is_requirement =
-        |change: &Change| matches!(change, Change::Put { key, .. } if *key == cluster);
-    let requiring = (steps.iter_mut()).filter(|step| step.changes.iter().any(is_requirement));
-    for step in requiring.skip(1) {
-        step.changes.retain(|change| !is_requirement(change));
-    }
 }

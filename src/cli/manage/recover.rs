@@ -6,7 +6,6 @@ use std::path::PathBuf;
 
 use clap::Args;
 use felix_uring_catalog::Consistency;
-use felix_uring_catalog::etcd::dormant::{REMOVAL_GRACE, RESTORES};
 use felix_uring_catalog::etcd::key::Key;
 use felix_uring_catalog::etcd::shard::{ShardState, min_in_sync};
 use felix_uring_catalog::etcd::store::{Change, Step};
@@ -74,7 +73,7 @@ fn merge(newest: &mut View, other: &View) {
         .filter_map(|name| other.specs.get_key_value(*name))
     {
         // A restore that any copy shows as finished may have been written to since.
-        let is_finished = newest.restoring(name).is_some() && spec.restored_by().is_some();
+        let is_finished = newest.restoring(name).is_some() && spec.restored.is_some();
         if is_finished || !newest.specs.contains_key(name) {
             newest.specs.insert(name.clone(), spec.clone());
         }
@@ -118,7 +117,7 @@ fn predict_deletions(merged: &View, brokers: &[Testimony]) -> BTreeSet<String> {
         let (own, node) = (View::of(&broker.snapshot), &broker.node);
         let first_generation = |view: &View, name: &Name| match view.specs.get(name) {
             Some(spec) => Some(spec.first_generation),
-            None => Some(view.gone.get(name)?.kept()?.spec.first_generation),
+            None => Some(view.gone.get(name)?.kept.as_ref()?.spec.first_generation),
         };
         for name in merged.gone.keys() {
             if !own
@@ -359,14 +358,6 @@ impl Recover {
             ));
         }
         cluster.state = ClusterState::Running;
-        // These names may come from another copy than the key `cluster`.
-        for (feature, name) in [
-            (REMOVAL_GRACE, view.kept_names().next()),
-            (RESTORES, view.restoring_names().next()),
-        ] {
-            cluster.needs.retain(|it| it != feature);
-            cluster.needs.extend(name.map(|_| feature.to_owned()));
-        }
         let (merged, answered) = (view.clone(), answered(&brokers));
         let summary = format!(
             "rewrite the catalog from {} of {} brokers",

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::sync::Once;
 
 use clap::Args;
-use felix_uring_catalog::etcd::dormant::{Kept, REMOVAL_GRACE};
+use felix_uring_catalog::etcd::dormant::Kept;
 use felix_uring_catalog::etcd::key::Key;
 use felix_uring_catalog::etcd::store::{Change, Step};
 use felix_uring_catalog::etcd::values::{ClusterState, Gone, Spec, TenantKeys, Unknown};
@@ -112,7 +112,7 @@ impl<'a> Remover<'a> {
                 plan.steps.push(view.end_grace(name));
                 plan.warn([self.deletion(view, name)]);
                 plan.password = Some(format!("tenant/{id}"));
-            } else if let Some(mut kept) = gone.kept().filter(|_| keys.is_some()) {
+            } else if let Some(mut kept) = gone.kept.clone().filter(|_| keys.is_some()) {
                 kept.tenant = keys.cloned();
                 let (key, next) = (Key::Gone(name.clone()), gone.with_kept(Some(&kept)));
                 plan.steps.push(Step::put(&key, gone.revision, &next));
@@ -193,13 +193,10 @@ impl<'a> Remover<'a> {
 
     /// Why the removal gets no grace period.
     fn why_final(&self, view: &View, name: &Name, kept: &Kept) -> Option<String> {
-        let older = names(view.lacking(REMOVAL_GRACE));
         Some(if self.now {
             "of --now".to_owned()
         } else if kept.grace_s == 0 {
             "the cluster's --removal-grace is 0s".to_owned()
-        } else if !older.is_empty() {
-            format!("the release of {older} deletes the records at once")
         } else if view.is_kept(name) || view.shards_of(name).count() < kept.spec.shards as usize {
             "it has never been served".to_owned()
         } else {

@@ -8,22 +8,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use felix_uring_catalog::Consistency;
-use felix_uring_catalog::etcd::dormant::{RESTORES, Restore, RestoreTarget, require_all};
+use felix_uring_catalog::etcd::dormant::{Restore, RestoreTarget};
 use felix_uring_catalog::etcd::key::Key;
 use felix_uring_catalog::etcd::placement::Placer;
 use felix_uring_catalog::etcd::shard::{ShardState, min_in_sync};
 use felix_uring_catalog::etcd::store::Step;
 use felix_uring_catalog::etcd::values::{ClusterState, Gone, Spec, TenantKeys};
 use felix_uring_catalog::etcd::view::{Versioned, View};
-use felix_uring_catalog::queue::{WORK_QUEUES, queue_of_spec};
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, NodeId, TenantId};
 use felix_uring_server::etcd;
 
 use super::declare::{expect_room, next_use};
-use super::session::{Store, cluster_of, expect_state, refuse_any};
-use super::{Result, queue, tenant};
-use crate::exit::{CommandError, Exit};
+use super::session::{Store, cluster_of, expect_state};
+use super::{Result, tenant};
+use crate::exit::CommandError;
 
 /// How long brokers get to confirm an earlier removal of the name.
 const FENCE_PATIENCE_S: u64 = 30;
@@ -138,19 +137,11 @@ impl EtcdCatalog {
         let mut reservations = Vec::new();
         self.store.apply(|view| {
             let mut steps = Vec::new();
-            let mut features = vec![RESTORES];
             reservations = Vec::from_iter(names.iter().map(|it| {
                 let (step, reservation) = self.reservation(view, it)?;
                 steps.push(step);
-                if !queue_of_spec(it.spec).is_default() {
-                    features.push(WORK_QUEUES);
-                }
                 Ok(reservation)
             }));
-            // A transaction may write a key only once.
-            if let Some(first) = steps.first_mut() {
-                first.changes.extend(require_all(view, &features));
-            }
             Ok(steps)
         })?;
         Ok(reservations)
@@ -166,7 +157,7 @@ impl EtcdCatalog {
             State::Restoring => view.specs[name].first_generation,
             State::Restored => return Err(overtaken(name)),
         };
-        marked.begin_restore(&Restore {
+        marked.begin_restore(Restore {
             id: declared.id.clone(),
             brokers: targets(view, name),
         });
@@ -226,11 +217,11 @@ impl EtcdCatalog {
     ) -> Result<Option<&'a Versioned<Spec>>> {
         expect_state(view, ClusterState::Running)?;
         let spec = view.specs.get(name).ok_or_else(|| overtaken(name))?;
-        if spec.restored_by() == Some(id) {
+        if spec.restored.as_deref() == Some(id) {
             return Ok(None);
         }
         let is_ours = self.reserved.borrow().get(name) == Some(&**spec);
-        let restore = spec.restore().filter(|_| is_ours);
+        let restore = spec.restoring.clone().filter(|_| is_ours);
         for (node, target) in restore.ok_or_else(|| overtaken(name))?.brokers {
             if view.replica(&node).storage != Some(target.storage) {
                 return Err(CommandError::failed(format!(
@@ -284,7 +275,7 @@ fn check(view: &View, name: &Name, spec: &Spec, id: &str) -> Result<State> {
     expect_state(view, ClusterState::Running)?;
     let is_ours = view.restoring(name).is_some_and(|(it, _)| it == id);
     let state = match view.specs.get(name) {
-        Some(old) if old.restored_by() == Some(id) => return Ok(State::Restored),
+        Some(old) if old.restored.as_deref() == Some(id) => return Ok(State::Restored),
         Some(old) if is_ours && old.shards == spec.shards => State::Restoring,
         Some(_) => {
             refuse_restoring(view, name)?;
@@ -303,15 +294,6 @@ fn check(view: &View, name: &Name, spec: &Spec, id: &str) -> Result<State> {
             State::Free
         }
     };
-    let older = view.lacking(RESTORES).filter(|it| !view.is_absent(it));
-    refuse_any(
-        Exit::Failed,
-        "these brokers run a release that cannot restore; upgrade or stop them first:",
-        &Vec::from_iter(older.map(NodeId::to_string)),
-    )?;
-    if !queue_of_spec(spec).is_default() {
-        queue::refuse_older_brokers(view)?;
-    }
     let needed = match spec.consistency {
         Consistency::Quorum => min_in_sync(spec.replicas.into()) + 1,
         Consistency::Leader => 1,
@@ -327,7 +309,7 @@ fn check(view: &View, name: &Name, spec: &Spec, id: &str) -> Result<State> {
 
 /// The active brokers. A restore that is repeated keeps to those that it began with, while they are all active.
 fn targets(view: &View, name: &Name) -> BTreeMap<NodeId, RestoreTarget> {
-    let earlier = view.specs.get(name).and_then(|it| it.restore());
+    let earlier = view.specs.get(name).and_then(|it| it.restoring.clone());
     let earlier = earlier.map(|it| it.brokers).unwrap_or_default();
     let is_intact = !earlier.is_empty() && earlier.keys().all(|it| view.is_active(it));
     let is_chosen = |node| view.is_active(node) && (!is_intact || earlier.contains_key(node));
@@ -399,7 +381,7 @@ mod tests {
     fn register(catalog: &EtcdCatalog, node: &str, storage: u64, used_percent: u8) {
         // Has the fields of both keys.
         let value = json!({
-            "client": "h:1", "internal": "h:2", "weight": 1, "intent": "active", "features": [RESTORES],
+            "client": "h:1", "internal": "h:2", "weight": 1, "intent": "active", "features": [],
             "storage": Id(storage), "process": Id(1), "started_s": 0, "stopping": false, "suspects": {},
             "disks": { "used_percent": used_percent },
         });

@@ -9,14 +9,14 @@ use felix_uring_catalog::etcd::shard::{Goal, ShardState};
 use felix_uring_catalog::etcd::store::Step;
 use felix_uring_catalog::etcd::values::{Intent, Spec};
 use felix_uring_catalog::etcd::view::View;
-use felix_uring_catalog::queue::{group_warning, queue_of_spec};
+use felix_uring_catalog::queue::group_warning;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, ShardId};
 
 use super::backlog::note_refusals;
 use super::effects::Effects;
 use super::moves::{aim, is_moving};
-use super::queue::{released_groups, requirement};
+use super::queue::released_groups;
 use super::restore::refuse_restoring;
 use super::retention::{deletions, limits_of};
 use super::session::Plan;
@@ -47,24 +47,23 @@ fn describe(spec: &Spec) -> String {
     )
 }
 
-fn plan_of(view: &View, name: &Name, spec: &Spec, mut step: Step) -> Result<Plan> {
+fn plan_of(view: &View, name: &Name, spec: &Spec, step: Step) -> Plan {
     let old = view.specs.get(name).map(|old| &**old);
-    step.changes.extend(requirement(view, old, spec)?);
     let verb = if old.is_some() { "change" } else { "create" };
     let mut plan = Plan::new(format!("{verb} {name} ({})", describe(spec)), vec![step]);
     plan.details
         .extend(risk(spec.replicas.into(), spec.wanted_consistency(), true));
-    if spec.defers_quorum() {
+    if spec.becomes_quorum {
         let note = "writes go on with consistency leader until a majority of each shard's replicas is filled; --wait waits for that";
         plan.details.push(note.to_owned());
     }
-    let before = old.map(queue_of_spec).unwrap_or_default();
-    let queue = queue_of_spec(spec);
+    let before = old.map(|old| old.queue.clone()).unwrap_or_default();
+    let queue = &spec.queue;
     plan.details.extend(queue.changes_since(&before));
     let added = queue.keep_for.difference(&before.keep_for);
     plan.details
         .extend(added.filter_map(|group| group_warning(group)));
-    Ok(plan)
+    plan
 }
 
 pub(super) fn create(view: &View, name: &Name, spec: &Spec) -> Result<Plan> {
@@ -78,7 +77,7 @@ pub(super) fn create(view: &View, name: &Name, spec: &Spec) -> Result<Plan> {
     let step = Step::put(&Key::Spec(name.clone()), 0, spec)
         .if_unchanged(&tenant, view.revision_of(&tenant))
         .if_unchanged(&gone, view.revision_of(&gone));
-    let mut plan = plan_of(view, name, spec, step)?;
+    let mut plan = plan_of(view, name, spec, step);
     if spec.first_offset >= INEXACT_SOON {
         plan.details.push(format!(
             "this name was used so often that its offsets begin at {}; jq 1.6 and JavaScript misread numbers \
@@ -101,7 +100,7 @@ pub(super) fn change(
     refuse_restoring(view, name)?;
     let old = &view.specs[name];
     let step = Step::put(&Key::Spec(name.clone()), old.revision, spec);
-    let mut plan = plan_of(view, name, spec, step)?;
+    let mut plan = plan_of(view, name, spec, step);
     let is_quorum = spec.consistency == Consistency::Quorum;
     let alone = view
         .shards_of(name)
@@ -128,8 +127,7 @@ pub(super) fn change(
         )]);
     }
     note_deletions(&mut plan, view, name, spec, effects);
-    let queue = queue_of_spec(spec);
-    note_refusals(&mut plan, view, name, &queue_of_spec(old), &queue, effects);
+    note_refusals(&mut plan, view, name, &old.queue, &spec.queue, effects);
     if usize::from(spec.replicas) < 3 && old.replicas >= 3 {
         plan.details.push(
             "with fewer than 3 replicas its shards have no majority once a broker is lost"
@@ -184,10 +182,7 @@ fn widened(state: &ShardState, count: usize) -> Option<Goal> {
 fn note_deletions(plan: &mut Plan, view: &View, name: &Name, spec: &Spec, effects: &Effects) {
     let old = limits_of(&view.specs[name]);
     let new = limits_of(spec);
-    let mut warnings = released_groups(
-        &queue_of_spec(&view.specs[name]).keep_for,
-        &queue_of_spec(spec).keep_for,
-    );
+    let mut warnings = released_groups(&view.specs[name].queue.keep_for, &spec.queue.keep_for);
     if old != new {
         warnings.extend(deletions(old, new, effects.default_retention(view)));
     }
@@ -219,7 +214,7 @@ fn pending_up_to(view: &View, name: &Name, most_replicas: usize) -> usize {
         let ready = view
             .shards_of(name)
             .filter(|(_, state)| !is_moving(state) && state.replicas.len() >= wanted);
-        let ready = if spec.defers_quorum() {
+        let ready = if spec.becomes_quorum {
             0
         } else {
             ready.count()

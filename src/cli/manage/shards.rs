@@ -5,7 +5,6 @@ use std::io::Write;
 
 use bytesize::ByteSize;
 use clap::Args;
-use felix_uring_catalog::etcd::values::Node;
 use felix_uring_catalog::etcd::view::View;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::NodeId;
@@ -35,8 +34,7 @@ struct Sizes {
     node_id: NodeId,
     /// The bytes of each shard that has any.
     shards: BTreeMap<String, u64>,
-    /// The core of each shard that the broker leads. Releases up to 0.3.0 do not tell.
-    #[serde(default)]
+    /// The core of each shard that the broker leads.
     cores: BTreeMap<String, u16>,
 }
 
@@ -78,15 +76,14 @@ impl Shards {
     }
 }
 
-/// The number of data cores with which a broker last registered. The earliest releases register none.
-pub(super) fn registered_cores(node: &Node) -> Option<u64> {
-    felix_uring_catalog::etcd::later_fields::CORES.get(&node.unknown)
-}
-
 /// Says why `name` keeps its number of shards and its routing, and what to do instead.
 pub(super) fn fixed_width(view: &View, name: &Name) -> String {
     let spec = &view.specs[name];
-    let cores: Option<u64> = view.nodes.values().map(|node| registered_cores(node)).sum();
+    let cores: Option<u64> = view
+        .nodes
+        .values()
+        .map(|node| node.cores.map(u64::from))
+        .sum();
     let today = cores.map_or(String::new(), |cores| format!(" ({cores} today)"));
     format!(
         "has shards = {} and routing = {:?}, which cannot change, because they decide which shard holds a key. \

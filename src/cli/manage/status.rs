@@ -21,7 +21,6 @@ use super::brokers::{Admins, has_gone_back, text};
 use super::list::describe_dormant;
 use super::moves::{count, describe};
 use super::session::{Access, Store, cluster_of, listing, names, seconds, shard_id, state_of};
-use super::shards::registered_cores;
 use super::{Result, client_ports};
 use crate::client_trust::{FITS_NONE, RENEWAL_PATIENCE, TrustArgs};
 use crate::exit::Exit;
@@ -110,7 +109,7 @@ fn broker(view: &View, id: &NodeId, node: &Node, statuses: &[Value]) -> Value {
         "used_percent": live.map(|live| live.disks.used_percent),
         "uptime_s": live.map(|live| crate::now_s().saturating_sub(live.started_s)),
         "version": status.map(|status| &status["version"]),
-        "cores": cores.or_else(|| registered_cores(node)),
+        "cores": cores.or(node.cores.map(u64::from)),
         "restart_for_cores": status.map(|status| &status["restart_for_cores"]),
     })
 }

@@ -11,10 +11,7 @@ use clap::{Args, value_parser};
 use felix_uring_catalog::etcd::import::tenant_keys;
 use felix_uring_catalog::etcd::key::Key;
 use felix_uring_catalog::etcd::store::{Change, Step};
-use felix_uring_catalog::etcd::values::{
-    Cluster, ClusterState, IDENTITY_PROVIDERS, ISSUER_OPTIONS, PublicKey, TENANT_RESTRICTIONS,
-    TenantKeys, encode,
-};
+use felix_uring_catalog::etcd::values::{Cluster, ClusterState, PublicKey, TenantKeys, encode};
 use felix_uring_catalog::etcd::view::View;
 use felix_uring_catalog::policy::{MAX_QUOTA, MAX_REVOKED_SUBJECTS, format_time, subject_warning};
 use felix_uring_catalog::trust::KeyUrl;
@@ -23,9 +20,9 @@ use felix_uring_protocol::ids::TenantId;
 
 use super::brokers::Admins;
 use super::effects::{Clock, Effects};
-use super::session::{Consent, Plan, cluster_of, expect_state, names, refuse_any, size_up_to};
+use super::session::{Consent, Plan, cluster_of, expect_state, names, size_up_to};
 use super::{Result, access};
-use crate::exit::{CommandError, Exit};
+use crate::exit::CommandError;
 
 /// Of a tenant's value, well below what etcd takes in one request.
 const MAX_VALUE_BYTES: usize = 512 << 10;
@@ -194,7 +191,7 @@ pub(super) fn differences(old: &TenantKeys, new: &TenantKeys) -> Vec<String> {
     let is_removed = |key: &&PublicKey| new.keys.iter().all(|it| it.x != key.x);
     let removed = key_names(old.keys.iter().filter(is_removed));
     let mut lines = new.trust.changes_since(&old.trust);
-    lines.extend(new.trust_options().changes_since(&old.trust_options()));
+    lines.extend(new.issuer_options.changes_since(&old.issuer_options));
     if !removed.is_empty() {
         lines.push(match &new.trust.jwks_url {
             Some(url) => format!("tokens signed with {removed} end, unless {url} lists the key"),
@@ -232,8 +229,7 @@ pub(super) fn differences(old: &TenantKeys, new: &TenantKeys) -> Vec<String> {
     lines
 }
 
-/// Writes or removes a tenant. While any tenant is restricted, the cluster needs a feature that older
-/// releases lack, so that none of them can join and ignore the restriction.
+/// Writes or removes a tenant, and records the keys that it no longer trusts.
 pub(super) fn step(view: &View, id: &TenantId, new: Option<&TenantKeys>) -> Result<Step> {
     let key = Key::Tenant(id.clone());
     let old = view.tenants.get(id);
@@ -246,53 +242,14 @@ pub(super) fn step(view: &View, id: &TenantId, new: Option<&TenantKeys>) -> Resu
         Some(new) => Step::put(&key, view.revision_of(&key), new),
         None => Step::delete(&key, view.revision_of(&key)),
     };
-    let fetches = |it: &TenantKeys| !it.trust.is_empty();
-    if new.is_some_and(fetches) && !old.is_some_and(|old| fetches(old)) {
-        refuse_older_brokers(view, IDENTITY_PROVIDERS, "jwks_url and issuers")?;
-    }
-    let has_options = |tenant: &TenantKeys| !tenant.trust_options().is_empty();
-    if new.is_some_and(has_options) && !view.tenants.get(id).is_some_and(|old| has_options(old)) {
-        refuse_older_brokers(
-            view,
-            ISSUER_OPTIONS,
-            "an issuer's audience_claim and jwks_file",
-        )?;
-    }
-    let is_restricted = |tenant: &TenantKeys| tenant.policy().is_restrictive();
-    let was = old.is_some_and(|old| is_restricted(old));
-    let is = new.is_some_and(is_restricted);
-    let removed = old.filter(|_| new.is_none());
-    if was == is && removed.is_none() {
+    let Some(removed) = old.filter(|_| new.is_none()) else {
         return Ok(step);
-    }
-    if is {
-        refuse_older_brokers(
-            view,
-            TENANT_RESTRICTIONS,
-            "revocations, suspensions and quotas",
-        )?;
-    }
-    let mut others = view.tenants.iter().filter(|(other, _)| *other != id);
+    };
     let cluster = cluster_of(view)?;
     let mut next = Cluster::clone(cluster);
-    next.set_restricted(is || others.any(|(_, it)| is_restricted(it)));
-    if let Some(removed) = removed {
-        access::record_removal(id, removed, &mut next);
-    }
-    // Written even if unchanged, which orders this command with one that lifts the last other restriction.
+    access::record_removal(id, removed, &mut next);
     step.changes.push(Change::put(&Key::Cluster, &next, None));
     Ok(step.if_unchanged(&Key::Cluster, cluster.revision))
-}
-
-fn refuse_older_brokers(view: &View, feature: &str, what: &str) -> Result<()> {
-    let older = view.nodes.iter().filter(|(id, node)| {
-        view.live.contains_key(*id) && !node.features.iter().any(|it| it == feature)
-    });
-    refuse_any(
-        Exit::Failed,
-        &format!("these brokers run a release that ignores {what}; upgrade or stop them first:"),
-        &Vec::from_iter(older.map(|(id, _)| id.to_string())),
-    )
 }
 
 fn too_many_revoked() -> CommandError {

@@ -46,7 +46,7 @@ pub(super) fn run(args: &Remove, out: &mut dyn Write) -> Result<()> {
         let gone = &view.gone[name];
         Some(Undo {
             name,
-            kept: gone.kept()?,
+            kept: *gone.kept.clone()?,
             fenced_at: gone.generation,
             logs,
             accept_loss: args.accept_loss,

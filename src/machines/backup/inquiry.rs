@@ -7,7 +7,6 @@ use std::ops::Range;
 use felix_uring_catalog::etcd::import::{spec_of, tenant_keys};
 use felix_uring_catalog::etcd::values::PublicKey;
 use felix_uring_catalog::issuer_options::TrustOptions;
-use felix_uring_catalog::queue::queue_of;
 use felix_uring_catalog::{Catalog, TenantPolicy};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -113,7 +112,7 @@ impl CatalogDigests {
             let limits = json!([stream.title(), spec.retention_bytes, spec.retention_age_s]);
             digests.retention ^= digest(&[limits.to_string().as_bytes()]);
             // Without queue settings, the digest is the one that older brokers report.
-            let queue = queue_of(catalog, &stream.shard_id(0));
+            let queue = &stream.queue;
             if !queue.is_default() {
                 let settings = json!([stream.title(), queue]);
                 digests.retention ^= digest(&[settings.to_string().as_bytes()]);

@@ -449,7 +449,7 @@ fn evening_out_holds_no_writer_for_a_follower_far_behind(world: &mut World) {
     let mut replicas = load.world().replicas();
     replicas.sort_by_key(|node| *node != next);
     let env = &mut load.world().env;
-    env.edit_state(STREAM, |state| state.set_balancing(true));
+    env.edit_state(STREAM, |state| state.goal_is_balancing = true);
     env.set_goal(STREAM, &replicas, true);
     load.traffic.reset();
     load.run(8_000);

@@ -5,6 +5,7 @@ mod clients;
 mod credentials;
 mod directories;
 mod failover;
+mod floor;
 pub mod harness;
 mod hosts;
 mod linger;

@@ -1,22 +1,15 @@
-//! The queue settings of streams in `create`, `set`, `apply` and `list`, and how they keep older brokers out.
+//! The queue settings of streams in `create`, `set`, `apply` and `list`.
 
 use serde_json::{Value, json};
 
 use super::{Operator, S0};
 use crate::etcd::harness::start;
-use crate::support::brokers::Brokers;
-use crate::support::eventually;
 
 const JOBS: &str = "stream/t1/default/jobs";
 const ALL: &str = "--keep-for billing,audit --max-backlog-bytes 1MiB --group-order shard \
     --group-retry-delays 2s,500ms --group-max-attempts 9 --group-visibility-timeout 1m";
 const NONE: &str = "--keep-for= --max-backlog-bytes 0 --group-order none --group-retry-delays= \
     --group-max-attempts= --group-visibility-timeout=";
-
-fn is_needed(brokers: &Brokers) -> bool {
-    let needs = brokers.etcd().keys().unwrap()["cluster"]["needs"].clone();
-    needs.as_array().unwrap().contains(&json!("work-queues"))
-}
 
 fn queue(operator: &Operator, name: &str) -> Value {
     let list = operator.json("list");
@@ -44,10 +37,8 @@ fn each_setting_can_be_given_changed_and_removed() {
         let line = format!("create {name} --group-order shard --yes");
         operator.is_refused(&line, 2, "are for streams");
     }
-    assert!(!is_needed(&brokers));
 
     operator.change(&format!("create {JOBS} {ALL}"));
-    assert!(is_needed(&brokers));
     operator.is_refused(&format!("create {JOBS} {ALL} --yes"), 0, "exists already");
     operator.is_refused(&format!("create {JOBS} --yes"), 2, "with other settings");
     operator.change(&format!("set {JOBS} --group-max-attempts 3"));
@@ -66,11 +57,10 @@ fn each_setting_can_be_given_changed_and_removed() {
     brokers.wait_log(0, "in keep_for: in 300 s");
     operator.change(&format!("set {JOBS} {NONE}"));
     assert!(queue(&operator, JOBS).is_null());
-    eventually("older brokers may join", || !is_needed(&brokers));
 }
 
 #[test]
-fn a_file_adds_queues_only_without_older_brokers_and_warns_when_it_clears_them() {
+fn a_file_adds_queues_and_warns_when_it_clears_them() {
     let Some(brokers) = start(1, |_| {}) else {
         return;
     };
@@ -82,18 +72,8 @@ fn a_file_adds_queues_only_without_older_brokers_and_warns_when_it_clears_them()
     let apply = format!("apply {} --yes", file.display());
     std::fs::write(&file, &queues).unwrap();
 
-    // It is not registered, but may only be cut off from etcd.
-    let mut node = brokers.etcd().keys().unwrap()["node/node-1"].clone();
-    node["features"] = json!(["in-sync-replicas"]);
-    brokers.etcdctl(&format!("put /felix-uring/node/older {node}"));
-    operator.is_refused(&apply, 2, "upgrade or remove them first");
-    let set = format!("set {S0} --group-order shard --yes");
-    operator.is_refused(&set, 1, "upgrade or remove them first");
-    brokers.etcdctl("del /felix-uring/node/older");
-
     // Both streams change in one transaction.
     operator.json(&apply);
-    assert!(is_needed(&brokers));
     for name in [S0, JOBS] {
         assert_eq!(queue(&operator, name)["keep_for"], json!(["g"]));
     }

@@ -298,42 +298,6 @@ fn the_planner_moves_a_majority_out_of_one_zone() {
 }
 
 #[test]
-fn beside_an_older_release_reads_wait_for_its_longer_leases() {
-    let Some(mut brokers) = start(3, |spec| {
-        fails_over(spec);
-        spec.caches = vec![replicated(CACHE, 3, "quorum")];
-    }) else {
-        return;
-    };
-    let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    let silent = socket.local_addr().unwrap();
-    let older = format!(
-        r#"{{"v":1,"client":"{silent}","internal":"{silent}","weight":1,"intent":"active","features":[]}}"#
-    );
-    brokers.etcdctl(&format!("put /felix-uring/node/older {older}"));
-    eventually("the older broker", || {
-        (0..3).all(|it| brokers.catalog_status(it)["nodes"] == 4)
-    });
-    let leader = brokers.shard_of("cache", CACHE).leader;
-    Runtime::new().unwrap().block_on(async {
-        let mut cache = CacheClient::connect(&brokers, (leader + 1) % 3).await;
-        // The put renews the leader's lease.
-        let began = Instant::now();
-        cache.put("key", b"value").await;
-        // A false suspicion may have changed the leader meanwhile.
-        let leader = brokers.wait_replaceable("cache", CACHE).leader;
-        let mut cache = CacheClient::connect(&brokers, (leader + 1) % 3).await;
-        brokers.kill(leader);
-        while cache.try_get("key").await.is_err() {
-            assert!(began.elapsed() < PATIENCE, "no get is answered");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-        // A slow host only lengthens the wait.
-        assert!(began.elapsed() > Duration::from_secs(7));
-    });
-}
-
-#[test]
 fn long_names_do_not_stop_the_planner() {
     let Some(brokers) = start(1, |_| {}) else {
         return;

@@ -1,17 +1,10 @@
 //! Tests the commands that change a tenant's token keys and quotas, suspend the tenant, or revoke its tokens.
 
 use felix_uring::auth::SigningKey;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::Operator;
 use crate::etcd::harness::start;
-use crate::support::brokers::Brokers;
-use crate::support::eventually;
-
-fn is_needed(brokers: &Brokers) -> bool {
-    let needs = &brokers.etcd().keys().unwrap()["cluster"]["needs"];
-    needs.to_string().contains("tenant-restrictions")
-}
 
 #[test]
 fn single_keys_and_quotas_change_and_the_rest_stays() {
@@ -54,36 +47,4 @@ fn single_keys_and_quotas_change_and_the_rest_stays() {
     operator.change("revoke tenant/t1 --sub * --literal");
     operator.is_refused("create tenant/t2 --suspended --yes", 2, "--jwks-file");
     operator.is_refused("set stream/t1/default/s0 --suspended --yes", 2, "tenants");
-}
-
-#[test]
-fn a_restriction_keeps_older_releases_out_for_as_long_as_it_lasts() {
-    let Some(mut brokers) = start(1, |_| {}) else {
-        return;
-    };
-    let operator = Operator::of(&brokers);
-    operator.change("set tenant/t1 --operator");
-    assert!(!is_needed(&brokers));
-    operator.change("revoke tenant/t1 --sub app");
-    operator.change("set tenant/t1 --suspended true");
-    operator.change("revoke tenant/t1 --sub app --undo");
-    assert!(is_needed(&brokers));
-    operator.change("set tenant/t1 --suspended false");
-    assert!(!is_needed(&brokers));
-
-    let mut node: Value = brokers.etcd().keys().unwrap()["node/node-1"].clone();
-    node["features"] = json!(["in-sync-replicas"]);
-    brokers.etcdctl(&format!("put /felix-uring/node/node-1 {node}"));
-    for line in [
-        "revoke tenant/t1 --sub app",
-        "set tenant/t1 --connections 1",
-    ] {
-        operator.is_refused(&format!("{line} --yes"), 1, "upgrade or stop them first");
-    }
-    brokers.stop(0);
-    eventually("the end of the registration", || {
-        brokers.etcdctl("get /felix-uring/live/node-1")["kvs"].is_null()
-    });
-    operator.change("revoke tenant/t1 --sub app");
-    assert!(is_needed(&brokers));
 }

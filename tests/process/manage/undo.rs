@@ -53,11 +53,6 @@ pub(super) fn assert_holds(brokers: &Brokers, stream: &str, records: &[&str]) {
     );
 }
 
-fn needs_grace(operator: &Operator) -> bool {
-    let needs = &operator.json("status")["cluster"]["needs"];
-    needs.to_string().contains("removal-grace")
-}
-
 #[test]
 fn a_tenant_comes_back_whole_after_a_crash_and_the_loss_of_etcd() {
     let Some(mut brokers) = start(3, |spec| {
@@ -105,7 +100,6 @@ fn a_tenant_comes_back_whole_after_a_crash_and_the_loss_of_etcd() {
         brokers.cluster.node(0).admin_addr()
     ));
     operator.wait_healthy();
-    assert!(needs_grace(&operator));
     operator.is_refused(&format!("remove {S0} --undo --yes"), 2, "removed too");
     operator.change("remove tenant/t1 --undo");
     assert_holds(&brokers, "s0", &["r0", "r1", "end"]);
@@ -117,7 +111,6 @@ fn a_tenant_comes_back_whole_after_a_crash_and_the_loss_of_etcd() {
         assert_eq!(group.poll(1, 30_000).await[0].0, 1);
     });
     operator.wait_healthy();
-    eventually("older releases may join", || !needs_grace(&operator));
 }
 
 #[test]
@@ -192,13 +185,6 @@ fn the_records_go_when_the_grace_period_is_ended_or_impossible() {
     operator.change(&now);
     operator.change(&create);
     operator.is_refused(&undo, 2, "grace period has ended");
-
-    let older = r#"{"v":1,"client":"127.0.0.1:PORT","internal":"127.0.0.1:PORT","weight":1,"intent":"active","features":[]}"#;
-    let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-    let older = older.replace("PORT", &socket.local_addr().unwrap().port().to_string());
-    brokers.etcdctl(&format!("put /felix-uring/node/older {older}"));
-    operator.is_refused(&remove, 2, "cannot be undone, because the release of older");
-    deletes(&[&remove]);
 }
 
 #[test]

@@ -7,9 +7,10 @@ use std::time::Duration;
 use felix_uring_protocol::time::MonoTime;
 
 use super::{Member, Output, RETRY, Task, Trouble};
+use crate::etcd::features::FEATURES;
 use crate::etcd::key::Key;
 use crate::etcd::store::{Entry, Request, Revision, StoreError, WatchEvent};
-use crate::etcd::values::{ClusterState, FEATURES};
+use crate::etcd::values::ClusterState;
 use crate::etcd::view::View;
 
 const CHECK_PERIOD: Duration = Duration::from_secs(60);

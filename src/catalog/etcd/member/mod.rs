@@ -429,6 +429,10 @@ impl Member {
 
     fn advance(&mut self) {
         self.follow();
+        self.check_floor();
+        if self.has_failed {
+            return;
+        }
         self.keep_lease();
         if self.is_current() && self.is_ready(Task::Health) {
             self.send(Task::Health, Request::Health);

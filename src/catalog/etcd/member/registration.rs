@@ -11,10 +11,10 @@ use felix_uring_protocol::ids::NodeId;
 use felix_uring_protocol::time::MonoTime;
 
 use super::{Member, Task};
+use crate::etcd::features::FEATURES;
 use crate::etcd::key::Key;
-use crate::etcd::slots::{CORE_SLOTS, MOVED_SLOTS};
 use crate::etcd::store::{Change, LeaseId, Request, Revision, Step};
-use crate::etcd::values::{FEATURES, Holder, Id, Intent, Live, Node};
+use crate::etcd::values::{Holder, Id, Intent, Live, Node};
 
 /// How long a newly registered broker is not suspected, since its peers may not have connected to it yet.
 const START_GRACE: Duration = Duration::from_millis(1500);
@@ -137,6 +137,26 @@ impl Member {
         }
     }
 
+    /// Refuses to join beside a running broker of a release before 0.7.0, whose leases, for one, outlast this release's
+    /// wait for them.
+    pub(super) fn check_floor(&mut self) {
+        if self.has_registered() || !self.is_current() {
+            return;
+        }
+        // This broker's own registration is that of its previous process, which `claim` deals with.
+        let others = self
+            .view
+            .running_below_floor()
+            .filter(|id| **id != self.config.me);
+        let others = Vec::from_iter(others.map(NodeId::as_str)).join(", ");
+        if !others.is_empty() {
+            self.fail(format!(
+                "this release cannot join beside {others}, whose release is older than 0.7.0; upgrade every broker to 0.7.0 \
+                 first, or stop them all. A broker that was killed counts as running for its catalog-lease-s"
+            ));
+        }
+    }
+
     pub(super) fn register(&mut self) {
         let Some(lease) = self.registration.lease else {
             return;
@@ -181,17 +201,9 @@ impl Member {
         )
     }
 
-    /// Whether every registered broker can tell from the catalog which of this broker's cores has a shard.
-    fn are_cores_known(&self) -> bool {
-        let view = &self.view;
-        let is_lacked = |feature| view.lacking(feature).any(|it| view.live.contains_key(it));
-        let are_moves_known = || !is_lacked(MOVED_SLOTS) || view.digest_of_moved_slots().is_none();
-        !self.has_outdated_cores && !is_lacked(CORE_SLOTS) && are_moves_known()
-    }
-
     fn live(&self) -> Live {
         let mut disks = self.disks.clone().at_paces(&self.paces);
-        if disks.cores > 0 && !self.are_cores_known() {
+        if disks.cores > 0 && self.has_outdated_cores {
             disks = disks.on_every_core();
         }
         Live {
@@ -209,8 +221,6 @@ impl Member {
         self.distrust_absences();
         let me = &self.config.me;
         let known = self.view.nodes.get(me);
-        let mut unknown = known.map(|node| node.unknown.clone()).unwrap_or_default();
-        unknown.extend(self.config.node.unknown.clone());
         let node = Node {
             storage: Some(self.config.storage),
             process: Some(self.config.process),
@@ -219,7 +229,7 @@ impl Member {
                 intent => intent.unwrap_or_default(),
             },
             features: FEATURES.iter().map(|&name| name.to_owned()).collect(),
-            unknown,
+            unknown: known.map(|node| node.unknown.clone()).unwrap_or_default(),
             ..self.config.node.clone()
         };
         let key = Key::Node(me.clone());
@@ -319,11 +329,13 @@ impl Member {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::etcd::member::MemberConfig;
+    use crate::etcd::member::{MemberConfig, Output};
+    use crate::etcd::store::{Body, Entry, Response};
+    use crate::etcd::values::{Cluster, ClusterState, encode};
     use felix_uring_protocol::stall::DiskPace;
+    use serde_json::json;
 
-    #[test]
-    fn a_stalled_core_counts_for_all_while_the_catalog_names_other_cores() {
+    fn member() -> Member {
         let config = MemberConfig {
             me: NodeId::new("a").unwrap(),
             storage: Id(1),
@@ -334,7 +346,64 @@ mod tests {
             confirm_after: Duration::from_secs(1),
             source: "etcd".into(),
         };
-        let mut member = Member::new(config, None, MonoTime::ZERO);
+        Member::new(config, None, MonoTime::ZERO)
+    }
+
+    /// Lets the broker `a` read a cluster in which `node` last registered these features. Returns why it stops, if it does.
+    fn refusal(node: &str, features: &[&str], is_live: bool) -> Option<String> {
+        // Has the fields of both the `node` and the `live` key.
+        let broker = json!({
+            "client": "h:1", "internal": "h:2", "weight": 1, "intent": "active", "features": features,
+            "storage": Id(2), "process": Id(2), "started_s": 0, "stopping": false, "suspects": {},
+        });
+        let entry = |key, value| Entry {
+            key,
+            value: Some(value),
+            revision: 1,
+        };
+        let cluster = Cluster::new(Id(1), None, ClusterState::Running);
+        let mut entries = vec![
+            entry("cluster".to_owned(), encode(&cluster)),
+            entry(format!("node/{node}"), encode(&broker)),
+        ];
+        entries.extend(is_live.then(|| entry(format!("live/{node}"), encode(&broker))));
+        let mut member = member();
+        loop {
+            match member.poll(MonoTime::ZERO).expect("it joins or stops") {
+                Output::Request(Task::Read, _) => {
+                    let body = Body::Entries {
+                        entries: entries.clone(),
+                        has_more: false,
+                    };
+                    member.handle_response(
+                        Task::Read,
+                        Ok(Response { revision: 1, body }),
+                        MonoTime::ZERO,
+                    );
+                }
+                Output::Request(Task::Lease, _) => return None,
+                Output::Fatal(why) => return Some(why),
+                _ => {}
+            }
+        }
+    }
+
+    #[test]
+    fn a_broker_refuses_to_join_only_beside_a_running_release_before_0_7() {
+        let (of_0_6, of_0_7) = (&FEATURES[..11], &FEATURES[..12]);
+        let why = refusal("old", of_0_6, true).unwrap();
+        assert!(
+            why.contains("beside old") && why.contains("to 0.7.0"),
+            "{why}"
+        );
+        assert_eq!(refusal("old", of_0_6, false), None);
+        assert_eq!(refusal("a", of_0_6, true), None);
+        assert_eq!(refusal("previous", of_0_7, true), None);
+    }
+
+    #[test]
+    fn a_stalled_core_counts_for_all_while_the_catalog_names_other_cores() {
+        let mut member = member();
         member.set_paces(vec![DiskPace::Normal, DiskPace::Stalled]);
         assert_eq!(member.live().disks.stalled_cores, [1].into());
         member.set_outdated_cores(true);

@@ -6,7 +6,6 @@ use serde_json::json;
 
 use super::*;
 use crate::etcd::disks::Disks;
-use crate::etcd::slots::CORE_SLOTS;
 use crate::etcd::store::{Change, Entry};
 use crate::etcd::values::{Cluster, ClusterState, Id, Node};
 use crate::{CorePins, RouteBuilder, RouteTable, core_of};
@@ -31,22 +30,18 @@ impl Store {
             0,
             &Cluster::new(Id(1), None, ClusterState::Running),
         ));
-        (0..brokers).for_each(|it| store.register(it, CORE_SLOTS, Disks::default()));
+        (0..brokers).for_each(|it| store.register(it, Disks::default()));
         store
     }
 
-    fn register(&mut self, number: usize, feature: &str, disks: Disks) {
+    fn register(&mut self, number: usize, disks: Disks) {
         let value = Node {
             internal: "host:1".into(),
             storage: Some(Id(1)),
-            features: vec![feature.into()],
+            cores: Some(CORES),
             ..Node::default()
         };
-        self.apply(Step::put(
-            &Key::Node(node(number)),
-            0,
-            &value.with_cores(CORES.into()),
-        ));
+        self.apply(Step::put(&Key::Node(node(number)), 0, &value));
         let live = json!({
             "storage": Id(1), "process": Id(1), "started_s": 0, "stopping": false, "suspects": {}, "disks": disks,
         });
@@ -178,7 +173,7 @@ fn a_name_that_is_used_again_keeps_its_cores() {
 }
 
 #[test]
-fn a_stalled_core_concerns_the_shards_that_its_release_gives_it() {
+fn a_stalled_core_concerns_only_its_shards() {
     let mut store = Store::of(2);
     store.create("s", 64, 2);
     let disks = Disks {
@@ -186,14 +181,10 @@ fn a_stalled_core_concerns_the_shards_that_its_release_gives_it() {
         stalled_cores: [3].into(),
         ..Disks::default()
     };
-    store.register(0, CORE_SLOTS, disks.clone());
-    store.register(1, "older", disks);
+    store.register(0, disks);
     for route in store.routes(0, CORES).shards() {
         let stalled = [0, 1].map(|it| store.0.is_stalled(&node(it), &route.shard_id));
-        assert_eq!(
-            stalled,
-            [route.core.0 == 3, core_of(&route.shard_id, CORES).0 == 3]
-        );
+        assert_eq!(stalled, [route.core.0 == 3, false]);
     }
 }
 
@@ -218,7 +209,7 @@ fn a_new_stream_changes_only_its_own_routes_and_a_new_broker_all() {
     assert_eq!(changed(&store), 100);
     store.create("small", 1, 1);
     assert_eq!(changed(&store), 1);
-    store.register(1, CORE_SLOTS, Disks::default());
+    store.register(1, Disks::default());
     assert_eq!(changed(&store), 101);
 }
 
@@ -234,7 +225,7 @@ fn a_rebalance_onto_new_brokers_keeps_the_cores_even() {
     ] {
         let mut store = Store::of(before);
         (0..streams).for_each(|it| store.create(&format!("s{it}"), shards, replicas));
-        (before..after).for_each(|it| store.register(it, CORE_SLOTS, Disks::default()));
+        (before..after).for_each(|it| store.register(it, Disks::default()));
         let copies = store.rebalance();
         let excess = Vec::from_iter((0..after).map(|it| store.excess(it, CORES)));
         let case = format!("{streams} x {shards} onto {after}: {excess:?}, {copies} copies");
@@ -244,4 +235,16 @@ fn a_rebalance_onto_new_brokers_keeps_the_cores_even() {
         assert!(copies <= share * (after - before), "{case}");
         assert_eq!(store.0.rebalance(), [], "{case}");
     }
+}
+
+#[test]
+fn the_planner_keeps_releases_before_0_7_out_for_good() {
+    let mut store = Store::of(1);
+    assert!(store.0.require_floor().is_none());
+    let mut cluster = Cluster::new(Id(1), None, ClusterState::Running);
+    cluster.needs = vec!["in-sync-replicas".into()];
+    store.apply(Step::put(&Key::Cluster, 0, &cluster));
+    store.create("s", 1, 1);
+    let needs = &store.0.cluster.as_ref().unwrap().needs;
+    assert_eq!(*needs, ["in-sync-replicas", "work-queues"]);
 }

@@ -15,13 +15,9 @@ use felix_uring_protocol::time::MonoTime;
 
 use super::{Facts, Presence};
 use crate::etcd::balance::{Balancer, Stream};
-use crate::etcd::later_fields::RETURN_AFTER_IS_CHOSEN;
 use crate::etcd::shard::ShardState;
 use crate::etcd::values::PlannerLimits;
 use crate::etcd::view::View;
-
-/// Feature flag: as planner, the broker spreads stand-ins.
-pub(in crate::etcd) const STAND_INS: &str = "stand-ins";
 
 /// The time that a newly registered broker is given to report a full disk, before its disk is assumed to have room.
 pub(super) const DISKS_ARE_KNOWN: Duration = Duration::from_secs(5);
@@ -42,8 +38,8 @@ const OLD_RETURN_AFTER_S: u64 = 300;
 impl PlannerLimits {
     /// `None` if the planner moves no leader that could stay.
     pub fn return_after(&self) -> Option<Duration> {
-        let is_old_default = self.return_after_s == OLD_RETURN_AFTER_S
-            && RETURN_AFTER_IS_CHOSEN.get(&self.unknown) != Some(true);
+        let is_old_default =
+            self.return_after_s == OLD_RETURN_AFTER_S && !self.return_after_is_chosen;
         let seconds = if is_old_default {
             Self::default().return_after_s
         } else {
@@ -54,9 +50,7 @@ impl PlannerLimits {
 
     pub fn set_return_after_s(&mut self, seconds: u64) {
         self.return_after_s = seconds;
-        if seconds == OLD_RETURN_AFTER_S {
-            RETURN_AFTER_IS_CHOSEN.set(&mut self.unknown, Some(&true));
-        }
+        self.return_after_is_chosen |= seconds == OLD_RETURN_AFTER_S;
     }
 }
 
@@ -388,9 +382,9 @@ impl View {
         self.cluster.as_ref()?.limits.return_after()
     }
 
-    /// Whether the planner spreads stand-ins, whichever broker is elected.
+    /// Whether the planner spreads stand-ins.
     pub(in crate::etcd) fn spreads_stand_ins(&self) -> bool {
-        self.return_after().is_some() && self.lacking(STAND_INS).next().is_none()
+        self.return_after().is_some()
     }
 
     /// Whether an overloaded broker may lose shards of which it is the preferred leader.

@@ -35,7 +35,6 @@ use crate::Consistency;
 #[doc(hidden)]
 pub use held_back::HeldBack;
 use leaders::Leaders;
-pub(super) use leaders::STAND_INS;
 use moves::{Moves, Timers};
 pub use presence::Presence;
 use slow_leaders::SlowLeaders;
@@ -109,7 +108,7 @@ impl Planner {
                     continue;
                 }
                 if let Some(mut next) = moves.next(id, state, spec) {
-                    next.set_balancing(state.is_balancing() && next.goal == state.goal);
+                    next.goal_is_balancing = state.goal_is_balancing && next.goal == state.goal;
                     let step = Step::put(&Key::Shard(id.clone()), state.revision, &next);
                     rest.push(facts.relying_on(step, &next.joining));
                 }
@@ -126,7 +125,7 @@ impl Planner {
         rest.extend(facts.forget_left());
         rest.extend(self.end_grace_periods(view, now));
         rest.extend(view.regain_replicas());
-        rest.extend(view.release_features());
+        rest.extend(view.require_floor());
         first.into_iter().chain(second).chain(rest).collect()
     }
 
@@ -135,7 +134,7 @@ impl Planner {
         for name in view.kept_names() {
             let gone = &view.gone[name];
             let removal = (name.clone(), gone.generation);
-            let from_now = || Some(now + Duration::from_secs(gone.kept()?.grace_s));
+            let from_now = || Some(now + Duration::from_secs(gone.kept.as_ref()?.grace_s));
             let end = earlier.get(&removal).copied().or_else(from_now);
             self.grace_ends.extend(end.map(|end| (removal, end)));
             let reason = if view.specs.contains_key(name) {

@@ -233,6 +233,6 @@ fn supersedes(newer: &Summary, older: &Summary, name: &Name) -> bool {
     let are_unrelated =
         matches!((newer.origin(), older.origin()), (Origin::Etcd(a), Origin::Etcd(b)) if a != b);
     older.names[name].bytes == 0
-        || newer.catalog.specs[name].restored_by().is_some()
+        || newer.catalog.specs[name].restored.is_some()
         || (!are_unrelated && newer.continues(older, name))
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use felix_uring_catalog::queue::queue_of_spec;
 use felix_uring_machines::backup::{DataFile, Footprint, FootprintMeter, ShardRoom, restore_name};
 use felix_uring_machines::replication::types::logs_of;
 use felix_uring_protocol::ids::Name;
@@ -61,7 +60,7 @@ impl Demands {
 }
 
 fn is_kept_for_groups(item: &Item) -> bool {
-    !queue_of_spec(&item.spec).keep_for.is_empty()
+    !item.spec.queue.keep_for.is_empty()
 }
 
 impl Restore<'_> {
@@ -383,7 +382,7 @@ impl Restore<'_> {
                 items[&Name::of(&upload.target)].footprints[upload.target.shard as usize];
             for (node, room) in upload.replicas.iter().zip(rooms) {
                 let Some(room) = room else {
-                    findings.warn("free space and default retention were not checked, because these brokers are down or run an older release", node);
+                    findings.warn("free space and default retention were not checked, because these brokers are down", node);
                     continue;
                 };
                 let bytes = footprint.disk_bytes.saturating_sub(room.stored_bytes);

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use felix_uring_catalog::etcd::removal::OFFSET_STEP;
 use felix_uring_catalog::etcd::values::{Spec, TenantKeys};
 use felix_uring_catalog::etcd::view::{Versioned, View};
-use felix_uring_catalog::queue::{queue_of_spec, set_queue};
 use felix_uring_machines::backup::{
     Footprint, SavedShard, is_first_offset, restore_name, start_of_use, totals,
 };
@@ -254,10 +253,8 @@ impl<'a> Restore<'a> {
             .wanted_consistency()
             .after_resize(spec.wanted_replicas(), replicas);
         spec.consistency = args.consistency.unwrap_or(resized);
-        // The other later fields describe the saved cluster, not the stream.
-        let queue = queue_of_spec(spec);
-        spec.unknown.clear();
-        set_queue(spec, &queue);
+        // The notes describe the saved cluster, not the stream.
+        *spec = spec.without_notes();
         spec.fit_replicas(replicas, brokers.into());
         if source.kind == ShardKind::Stream {
             spec.retention_age_s = args.retention_age.or(spec.retention_age_s);

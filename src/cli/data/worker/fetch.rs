@@ -29,7 +29,7 @@ const RETRY_WAIT: Duration = Duration::from_secs(1);
 /// A worker of more shards only pauses, since its waits would use up the QUIC streams of a connection.
 const MAX_WAITING_SHARDS: u32 = 4096;
 /// The least time between two looks at a shard grows with the number of shards: a worker makes at most 500 a second,
-/// also where its waits end at once, as they do at brokers before 0.5.0.
+/// also where its waits end at once.
 const PAUSE_PER_SHARD: Duration = Duration::from_millis(2);
 const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
 /// The least time between two probes of a shard that has no untried record.
@@ -194,11 +194,7 @@ impl Worker<'_> {
 
     async fn probe(&self, broker: &Connection, shard: u32, may_retry: bool) -> Attempt<Vec<Job>> {
         let probe = GroupProbe::in_place_of(self.poll_request(shard, 1), may_retry);
-        match self.claim(broker, shard, &probe).await {
-            // At a broker before 0.6.0, the worker polls once it may retry.
-            Err(Fault::Unsupported) => Ok(Vec::new()),
-            claimed => claimed,
-        }
+        self.claim(broker, shard, &probe).await
     }
 
     fn poll_request(&self, shard: u32, room: usize) -> GroupPoll {

@@ -3,8 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use felix_uring_client::{Attempt, Client, Fault, request};
-use felix_uring_machines::group::GroupLimits;
+use felix_uring_client::{Attempt, Client, request};
 use felix_uring_protocol::wire::client::messages::{
     GroupDefaults, GroupDefaultsView, GroupDescribe, GroupInfo,
 };
@@ -38,7 +37,7 @@ impl GroupProgress {
     }
 }
 
-/// The settings of the group. A broker before 0.7.0 has none but the duration of a claim.
+/// The settings of the group.
 pub(in crate::data) async fn ask_defaults(
     client: &Client,
     group: &str,
@@ -51,16 +50,7 @@ pub(in crate::data) async fn ask_defaults(
         group: group.to_owned(),
         request_id: 0,
     };
-    match client.call(shard, &query).await {
-        Err(Fault::Unsupported) => {
-            let visibility_ms = GroupLimits::default().claim.as_millis() as u64;
-            Ok(GroupDefaultsView {
-                visibility_ms,
-                ..GroupDefaultsView::default()
-            })
-        }
-        answer => answer,
-    }
+    client.call(shard, &query).await
 }
 
 /// The worker's own delay gives way to the stream's, unless it is longer and meant to outlast an outage.

@@ -19,8 +19,6 @@ struct Report {
     unanswered: BTreeMap<u64, Finished>,
     /// False once a claim has turned out to be over.
     were_valid: bool,
-    /// False for a broker before 0.4.0, to which an unused record goes back with a nack.
-    can_release: bool,
 }
 
 impl Worker<'_> {
@@ -37,7 +35,6 @@ impl Worker<'_> {
             let mut report = Report {
                 unanswered: (0..).zip(batch.iter().copied()).collect(),
                 were_valid: true,
-                can_release: true,
             };
             let send = async |broker: &Connection, _: &Outage| self.send(broker, &mut report).await;
             if let Err(fault) = Box::pin(self.client.at_leader(shard, send)).await {
@@ -60,13 +57,12 @@ impl Worker<'_> {
                 .unanswered
                 .iter()
                 .take(at_once)
-                .map(|(id, finished)| self.request_for(*finished, *id, report.can_release))
+                .map(|(id, finished)| self.request_for(*finished, *id))
                 .collect::<Attempt<Vec<_>>>()?;
             let answers = broker.call_all(&requests, |answer: CacheOk| {
                 report.unanswered.remove(&answer.request_id);
             });
             match self.client.in_time(answers).await {
-                Err(Fault::Unsupported) if report.can_release => report.can_release = false,
                 Err(fault) if is_claim_over(&fault) => {
                     report.were_valid = false;
                     if requests.len() == 1 {
@@ -79,12 +75,7 @@ impl Worker<'_> {
         Ok(())
     }
 
-    fn request_for(
-        &self,
-        finished: Finished,
-        request_id: u64,
-        can_release: bool,
-    ) -> Attempt<Bytes> {
+    fn request_for(&self, finished: Finished, request_id: u64) -> Attempt<Bytes> {
         let Claim {
             shard,
             offset,
@@ -119,7 +110,7 @@ impl Worker<'_> {
                 request_id
             }
         );
-        if finished.outcome == Outcome::Unused && can_release {
+        if finished.outcome == Outcome::Unused {
             let release = GroupRelease::in_place_of(nack);
             return encode(&release);
         }

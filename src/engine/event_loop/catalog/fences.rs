@@ -132,9 +132,6 @@ mod tests {
 
     #[test]
     fn a_removal_waits_as_long_for_a_lease_as_a_new_leader() {
-        assert_eq!(
-            LEASES_END_AFTER,
-            takeover_wait(Limits::default().lease, true)
-        );
+        assert_eq!(LEASES_END_AFTER, takeover_wait(Limits::default().lease));
     }
 }

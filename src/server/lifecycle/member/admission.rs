@@ -94,7 +94,8 @@ impl Admission {
             rack: own.rack.clone(),
             zone: own.zone.clone(),
             weight: own.weight,
-            ..Node::default().with_cores(config.executor.cores.count())
+            cores: Some(config.executor.cores.count() as u16),
+            ..Node::default()
         })
     }
 

@@ -9,7 +9,6 @@ use felix_uring_protocol::ids::NodeId;
 
 use crate::etcd::disks::Disks;
 use crate::etcd::shard::Goal;
-use crate::etcd::slots::MOVED_SLOTS;
 use crate::etcd::values::Intent;
 use crate::{CorePins, RouteBuilder};
 use model::{Model, Origin, name, node};
@@ -331,28 +330,20 @@ fn a_running_broker_keeps_its_cores_and_its_next_start_knows_of_the_change() {
 }
 
 #[test]
-fn a_broker_of_an_older_release_is_known_to_ignore_moved_slots() {
+fn a_full_core_concerns_the_shards_that_have_moved_to_it() {
     let mut model = with_more_cores();
-    let before = model.routes(&node(0));
     model.rebalance();
-    let after = model.routes(&node(0));
-    model.edit_node(&node(0), |node| {
-        node.features.retain(|name| name != MOVED_SLOTS)
-    });
+    let routes = model.routes(&node(0));
     for core in 0..12 {
-        for (broker, routes) in [(node(0), &before), (node(1), &after)] {
-            let disks = Disks {
-                cores: 12,
-                full_cores: [core].into(),
-                ..Disks::default()
-            };
-            model.edit_live(&broker, |live| live.disks = disks);
-            for route in routes.shards() {
-                assert_eq!(
-                    model.view.is_full(&broker, &route.shard_id),
-                    route.core.0 == core
-                );
-            }
+        let disks = Disks {
+            cores: 12,
+            full_cores: [core].into(),
+            ..Disks::default()
+        };
+        model.edit_live(&node(0), |live| live.disks = disks);
+        for route in routes.shards() {
+            let is_full = model.view.is_full(&node(0), &route.shard_id);
+            assert_eq!(is_full, route.core.0 == core);
         }
     }
 }

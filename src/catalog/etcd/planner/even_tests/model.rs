@@ -18,7 +18,7 @@ use crate::etcd::planner::{Planner, Presence};
 use crate::etcd::rebalance::Sizes;
 use crate::etcd::shard::{Goal, Phase, ShardState, min_in_sync};
 use crate::etcd::store::{Change, Entry, Step};
-use crate::etcd::values::{Cluster, ClusterState, FEATURES, Id, Intent, Live, Node, PlannerLimits};
+use crate::etcd::values::{Cluster, ClusterState, Id, Intent, Live, Node, PlannerLimits};
 use crate::etcd::view::View;
 
 /// The time that a round of planning and the brokers' answers take.
@@ -120,10 +120,10 @@ impl Model {
         let node = Node {
             internal: "host:1".into(),
             storage: Some(Id(1)),
-            features: FEATURES.iter().map(|name| name.to_string()).collect(),
+            cores: Some(cores),
             ..Node::default()
         };
-        self.put(Key::Node(id.clone()), &node.with_cores(cores.into()));
+        self.put(Key::Node(id.clone()), &node);
         let live = json!({
             "storage": Id(1), "process": Id(self.view.revision), "started_s": 0, "stopping": false, "suspects": {},
         });

@@ -8,13 +8,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_uring_catalog::etcd::values::SHORT_LEASES;
 use felix_uring_catalog::{NameMap, RouteTable};
 use felix_uring_machines::MonoTime;
 use felix_uring_machines::cache::Operation;
 use felix_uring_machines::replication::leader::{OpeningPhase, takeover_wait};
 use felix_uring_machines::shares::{Pool, Tenant};
-use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
+use felix_uring_protocol::ids::{Generation, ShardId};
 use felix_uring_protocol::wire::internal::BackupOp;
 
 use super::shard_state::state_of;
@@ -109,14 +108,6 @@ fn is_conditional_write(work: &Work) -> bool {
         Work::Cache(op, _) => op.condition().is_some(),
         _ => false,
     }
-}
-
-/// The brokers that may hold the long leases of an older release.
-#[derive(Default)]
-pub(super) struct OlderReleases {
-    nodes: Vec<NodeId>,
-    /// Until then one that has left the catalog may.
-    forgotten_until: MonoTime,
 }
 
 /// The requests of one shard with one [`Need`].
@@ -478,25 +469,6 @@ impl Leader {
         if state_of(&cx.routes, shard).is_none_or(|state| state.clean_start) {
             return MonoTime::ZERO;
         }
-        let may_be_older = !self.older.nodes.is_empty() || cx.mono < self.older.forgotten_until;
-        self.followed_at.get(shard).copied().unwrap_or_default()
-            + takeover_wait(cx.limits.lease, may_be_older)
-    }
-
-    /// Call it for each catalog, before a shard is led by it.
-    pub(super) fn note_older_releases<H: Host>(&mut self, cx: &Context<H>) {
-        let Some(view) = cx.routes.catalog().view() else {
-            return;
-        };
-        // A process has ended when another registers in its place, but perhaps not when its broker is forgotten.
-        if self
-            .older
-            .nodes
-            .iter()
-            .any(|id| !view.nodes.contains_key(id))
-        {
-            self.older.forgotten_until = cx.mono + takeover_wait(cx.limits.lease, true);
-        }
-        self.older.nodes = view.lacking(SHORT_LEASES).cloned().collect();
+        self.followed_at.get(shard).copied().unwrap_or_default() + takeover_wait(cx.limits.lease)
     }
 }

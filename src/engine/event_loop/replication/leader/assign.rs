@@ -76,7 +76,6 @@ impl Leader {
 
     /// Takes up every replicated shard the catalog gives this core.
     pub(crate) fn lead_assigned<H: Host>(&mut self, cx: &mut Context<H>) {
-        self.note_older_releases(cx);
         self.has_quorum_shards = false;
         for route in Arc::clone(&cx.routes).shards_on(cx.index) {
             if route.replicas.len() == 1 {
@@ -332,7 +331,7 @@ impl Leader {
             self.expire_writes_to_one_disk(cx);
             self.compare_speeds(cx);
             self.log_changes();
-            let wait = takeover_wait(cx.limits.lease, true);
+            let wait = takeover_wait(cx.limits.lease);
             self.followed_at.retain(|_, at| cx.mono < *at + wait);
         }
     }

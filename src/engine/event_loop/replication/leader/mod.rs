@@ -95,7 +95,6 @@ pub(crate) struct Leader {
     draining: NameSet<u64>,
     load_requests: successor::LoadRequests,
     numbers: shard_state::ProposalNumbers,
-    older: admission::OlderReleases,
     /// What the member was last told of this core's storage.
     disk: CoreDisk,
     /// The led shards with damage that their followers cannot repair.

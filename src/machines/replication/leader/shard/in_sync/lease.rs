@@ -10,12 +10,9 @@ use super::super::{FollowerIdx, ShardLeader};
 use crate::MonoTime;
 use crate::replication::leader::status::Heard;
 
-/// Older releases use a lease that is this many times as long as this release's.
-const OLDER_LEASES: u32 = 4;
-
-/// How long a promoted follower waits for the leases of earlier leaders, which may have run an older release.
-pub fn takeover_wait(lease: Duration, may_be_older: bool) -> Duration {
-    lease * if may_be_older { OLDER_LEASES } else { 1 } * 4 / 3
+/// How long a promoted follower waits for the leases of earlier leaders.
+pub fn takeover_wait(lease: Duration) -> Duration {
+    lease * 4 / 3
 }
 
 impl ShardLeader {
