@@ -18,6 +18,16 @@ pub enum CoreRequest {
     List(Vec<usize>),
 }
 
+impl CoreRequest {
+    /// How many cores are asked for.
+    pub fn count(&self) -> usize {
+        match self {
+            Self::Count(count) => *count,
+            Self::List(cpus) => cpus.len(),
+        }
+    }
+}
+
 /// An invalid `--cores` value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CoreRequestError {

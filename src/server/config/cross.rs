@@ -171,8 +171,8 @@ pub(super) fn warnings(config: &Config) -> Option<String> {
 
 /// A follower answers after its commit. This is no error, because a broker without peers works.
 pub(super) fn commit_delay_warning(config: &Config) -> Option<String> {
-    let timeout = config.peer.request_timeout;
-    (config.storage.commit_max_delay >= timeout).then(|| {
+    let timeout = config.core.link_limits.request_timeout;
+    (u128::from(config.storage.commit_max_delay_us) >= timeout.as_micros()).then(|| {
         format!(
             "commit-max-delay-us is not below peer-request-timeout-ms = {}: replication and forwards to this broker \
              will time out; lower the delay, or raise the timeout",
@@ -194,9 +194,11 @@ fn ms(duration: Duration) -> u128 {
 }
 
 fn check_peer(config: &Config, rules: &mut Rules) {
-    let peer = &config.peer;
+    let peer = &config.core.peer_transport;
+    let keep_alive = peer.keep_alive.unwrap_or_default();
+    let backoff = &config.core.link_limits.backoff;
     rules.require(
-        peer.keep_alive * 2 < peer.idle_timeout,
+        keep_alive * 2 < peer.idle_timeout,
         "peer-keep-alive-ms",
         format!(
             "must be below half of peer-idle-timeout-ms = {}",
@@ -205,27 +207,27 @@ fn check_peer(config: &Config, rules: &mut Rules) {
         format!(
             "lower it to {} or less, or raise peer-idle-timeout-ms above {}",
             (ms(peer.idle_timeout).max(2) - 1) / 2,
-            ms(peer.keep_alive) * 2
+            ms(keep_alive) * 2
         ),
     );
     rules.require(
-        peer.backoff_min <= peer.backoff_max,
+        backoff.base <= backoff.max,
         "peer-backoff-min-ms",
-        format!(
-            "must not exceed peer-backoff-max-ms = {}",
-            ms(peer.backoff_max)
-        ),
+        format!("must not exceed peer-backoff-max-ms = {}", ms(backoff.max)),
         "lower it, or raise peer-backoff-max-ms",
     );
     let largest = u64::from(MAX_INTERNAL_BODY_BYTES) + FRAME_HEADER_BYTES;
     window(
         rules,
         "peer",
-        peer.stream_window_bytes,
+        peer.stream_receive_window_bytes,
         largest,
         "between brokers",
     );
-    let (stream, connection) = (peer.stream_window_bytes, peer.connection_window_bytes);
+    let (stream, connection) = (
+        peer.stream_receive_window_bytes,
+        peer.connection_receive_window_bytes,
+    );
     nested(rules, "peer", stream, connection);
 }
 
@@ -248,29 +250,33 @@ fn nested(rules: &mut Rules, side: &str, stream: u32, connection: u32) {
 }
 
 fn check_client(config: &Config, rules: &mut Rules) {
-    let client = &config.client;
-    let largest = u64::from(client.max_frame_bytes) + FRAME_HEADER_BYTES;
-    let (stream, connection) = (client.stream_window_bytes, client.connection_window_bytes);
+    let client = &config.core.client_transport;
+    let answer_timeout = config.core.stream_limits.answer_timeout;
+    let largest = u64::from(config.core.max_client_frame_bytes) + FRAME_HEADER_BYTES;
+    let (stream, connection) = (
+        client.stream_receive_window_bytes,
+        client.connection_receive_window_bytes,
+    );
     window(rules, "client", stream, largest, "of a client");
     nested(rules, "client", stream, connection);
-    let least = config.peer.request_timeout + config.forward.budget;
+    let least = config.core.link_limits.request_timeout + config.core.forward_limits.span;
     rules.require(
-        client.publish_answer_timeout >= least,
+        answer_timeout >= least,
         "publish-answer-timeout-ms",
         format!(
             "must be long enough for a forwarded publish: peer-request-timeout-ms = {} and forward-budget-ms = {}",
-            ms(config.peer.request_timeout),
-            ms(config.forward.budget)
+            ms(config.core.link_limits.request_timeout),
+            ms(config.core.forward_limits.span)
         ),
         format!("raise it to {} or more", ms(least)),
     );
     rules.require(
-        client.publish_answer_timeout >= client.quorum_timeout,
+        answer_timeout >= config.core.quorum_timeout,
         "publish-answer-timeout-ms",
         format!(
             "must not be below quorum-timeout-ms = {}",
-            ms(client.quorum_timeout)
+            ms(config.core.quorum_timeout)
         ),
-        format!("raise it to {} or more", ms(client.quorum_timeout)),
+        format!("raise it to {} or more", ms(config.core.quorum_timeout)),
     );
 }

@@ -5,10 +5,10 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use felix_uring_catalog::{Faults, nearest};
+use shard_executor::topology::CoreRequest;
 use toml::de::{DeTable, DeValue};
 
 use super::args::ServeArgs;
-use super::cores::CoreSelection;
 use super::dirs::{DATA_DIR, DEFAULT_DATA_DIR, join, split};
 use super::error::{ConfigError, shown};
 use super::home;
@@ -130,7 +130,7 @@ fn fit_default_reserve(values: &mut Values) -> Option<()> {
     const MOST_BYTES: u64 = 1 << 40;
     let number = |name| Setting::find(name)?.number(&values.get(name)?.text);
     let cores = match values.get("cores") {
-        Some(found) => found.text.parse::<CoreSelection>().ok()?.count(),
+        Some(found) => found.text.parse::<CoreRequest>().ok()?.count(),
         None => 1,
     };
     let wanted = number("segment-bytes")?.saturating_mul(cores as u64);

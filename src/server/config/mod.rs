@@ -15,7 +15,7 @@
 
 mod admin;
 mod args;
-mod cores;
+mod core_settings;
 mod cross;
 pub(crate) mod dirs;
 mod error;
@@ -31,24 +31,16 @@ mod variables;
 
 pub(crate) use felix_uring_protocol::home;
 
-#[doc(hidden)]
 pub use admin::AdminArgs;
-#[doc(hidden)]
 pub use args::HostArgs;
 pub use args::ServeArgs;
-pub use cores::{CoreSelection, CoreSelectionError};
 pub use error::{ConfigError, ConfigErrors};
-#[doc(hidden)]
 pub use etcd::EtcdArgs;
 pub use gather::{FAULTS_VARIABLE, Origin, overridden_catalog};
 pub(crate) use model::IfCopied;
-pub use model::{
-    ClientSettings, Config, ExecutorSettings, ForwardSettings, PeerSettings, StorageSettings,
-    SyncMethod,
-};
+pub use model::{Config, ExecutorSettings};
 pub(crate) use open::first_replicated;
 pub use open::{Loaded, load};
-#[doc(hidden)]
 pub use peer_command::{CatalogSource, PeerArgs};
 pub use print::reference;
 pub use settings::{Kind, SETTINGS, Setting};

@@ -274,7 +274,7 @@ fn load_peer_tls(
     errors: &mut Vec<ConfigError>,
     warnings: &mut Vec<String>,
 ) -> Option<PeerTls> {
-    let Some(paths) = &config.peer.tls else {
+    let Some(paths) = &config.peer_tls else {
         return match PeerTls::unauthenticated(&config.node_id) {
             Ok(tls) => Some(tls),
             Err(faults) => {
@@ -315,7 +315,7 @@ fn load_client_tls(
     errors: &mut Vec<ConfigError>,
     warnings: &mut Vec<String>,
 ) -> Option<ClientTls> {
-    let source = match &config.client.cert_and_key {
+    let source = match &config.client_cert_and_key {
         Some((cert, key)) => ClientCertSource::Files {
             cert: cert.clone(),
             key: key.clone(),
@@ -331,7 +331,7 @@ fn load_client_tls(
         }
         Err(faults) => {
             for fault in faults {
-                let key = match &config.client.cert_and_key {
+                let key = match &config.client_cert_and_key {
                     Some((cert, key)) if fault.file == *key && cert != key => "client-key",
                     _ => "client-cert",
                 };

@@ -6,21 +6,21 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use felix_uring_engine::event_loop::CoreSettings;
-use felix_uring_machines::group::GroupLimits;
 use felix_uring_protocol::ids::NodeId;
+use shard_executor::topology::{CoreRequest, CoreRequestError};
+use storage_uring::{StorageConfig, SyncMethod};
 use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 
-use super::cores::CoreSelection;
+use super::core_settings::read_core;
 use super::error::ConfigError;
 use super::etcd;
 use super::gather::{Found, Origin, Values, about};
-use super::model::{
-    ClientSettings, Config, ExecutorSettings, ForwardSettings, IfCopied, PeerSettings,
-    StorageSettings, SyncMethod,
-};
+use super::model::{Config, ExecutorSettings, IfCopied};
 use super::settings::{Absent, Kind, Setting, Unit};
 use crate::tls::PeerTlsPaths;
+
+/// The most cores that are accepted here. The host's checks, which can name a remedy, refuse more than 256.
+const MAX_CORES: usize = 1_024;
 
 /// Parses values by name, and records the mistakes and which settings were read.
 pub(super) struct ValueReader<'a> {
@@ -38,7 +38,7 @@ impl<'a> ValueReader<'a> {
         }
     }
 
-    fn find(&self, name: &'static str) -> Option<&'a Found> {
+    pub(super) fn find(&self, name: &'static str) -> Option<&'a Found> {
         self.asked.borrow_mut().insert(name);
         let found = self.values.get(name);
         if found.is_some_and(|found| found.text.trim().is_empty()) {
@@ -99,21 +99,17 @@ impl<'a> ValueReader<'a> {
         })
     }
 
-    fn size(&self, name: &'static str) -> usize {
+    pub(super) fn size(&self, name: &'static str) -> usize {
         // Every setting's range fits a 64-bit `usize`, and only 64-bit machines are supported.
         usize::try_from(self.whole(name)).unwrap_or(usize::MAX)
     }
 
-    fn small(&self, name: &'static str) -> u32 {
+    pub(super) fn small(&self, name: &'static str) -> u32 {
         u32::try_from(self.whole(name)).unwrap_or(u32::MAX)
     }
 
     pub(super) fn ms(&self, name: &'static str) -> Duration {
         Duration::from_millis(self.whole(name))
-    }
-
-    fn us(&self, name: &'static str) -> Duration {
-        Duration::from_micros(self.whole(name))
     }
 
     pub(super) fn path(&self, name: &'static str) -> Option<PathBuf> {
@@ -197,18 +193,21 @@ impl<'a> ValueReader<'a> {
         word.copied()
     }
 
-    fn cores(&self, name: &'static str) -> CoreSelection {
+    fn cores(&self, name: &'static str) -> CoreRequest {
         let Some(found) = self.find(name) else {
-            return CoreSelection::Count(1);
+            return CoreRequest::Count(1);
         };
-        found
-            .text
-            .parse()
-            .unwrap_or_else(|error: super::CoreSelectionError| {
-                let remedy = "write a number like 4, or a list of CPUs like 0-3,6 (one CPU: 6-6)";
-                self.wrong(name, &error.to_string(), remedy);
-                CoreSelection::Count(1)
-            })
+        let rule = match found.text.parse::<CoreRequest>() {
+            Ok(cores) if cores.count() <= MAX_CORES => return cores,
+            Ok(_) | Err(CoreRequestError::Zero) => "must be 1 to 256 cores".to_owned(),
+            Err(CoreRequestError::Malformed(_)) => {
+                "must be a number of cores or a list of CPUs".to_owned()
+            }
+            Err(error) => format!("is invalid: {error}"),
+        };
+        let remedy = "write a number like 4, or a list of CPUs like 0-3,6 (one CPU: 6-6)";
+        self.wrong(name, &rule, remedy);
+        CoreRequest::Count(1)
     }
 
     /// The broker's name, `None` when it is missing or wrong.
@@ -271,26 +270,25 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
     );
     check_logging(reader);
     let node_id = node_id.unwrap_or_else(|| NodeId::new("unset").expect("a DNS name"));
+    let executor = read_executor(reader);
+    let storage = read_storage(reader, &executor);
+    let peer_files = reader.together(["internal-tls-cert", "internal-tls-key", "internal-tls-ca"]);
+    let client_files = reader.together(["client-cert", "client-key"]);
     let config = Config {
-        core: read_core(reader, node_id.clone()),
+        core: read_core(reader, node_id.clone(), &storage),
         node_id,
         data_dir: data_dirs.next().unwrap_or_default(),
         more_data_dirs: data_dirs.collect(),
         catalog: catalog.unwrap_or_default(),
-        shutdown_deadline: reader.ms("shutdown-deadline-ms"),
         client_listen: reader.address("client-listen"),
         internal_listen: reader.address("internal-listen"),
         admin_listen: reader.address("admin-listen"),
-        executor: read_executor(reader),
+        executor,
         oversubscribe: reader.switch("oversubscribe"),
-        storage: read_storage(reader),
-        peer: read_peer(reader),
-        forward: ForwardSettings {
-            attempts: reader.small("forward-attempts") as u8,
-            budget: reader.ms("forward-budget-ms"),
-        },
-        client: read_client(reader),
-        retention_grace: Duration::from_secs(reader.whole("retention-grace-s")),
+        storage,
+        peer_tls: peer_files.map(|[cert, key, ca]| PeerTlsPaths { cert, key, ca }),
+        client_cert_and_key: client_files.map(|[cert, key]| (cert, key)),
+        require_alpn: reader.switch("require-alpn"),
         tls_cert_export: reader.path("tls-cert-export"),
         etcd: etcd::read_etcd(reader, values),
         admin: super::admin::read_admin(reader),
@@ -308,40 +306,6 @@ pub(super) fn read_config(reader: &ValueReader, values: &Values) -> Draft {
         config,
         has_node_id,
         has_catalog,
-    }
-}
-
-fn read_core(reader: &ValueReader, node_id: NodeId) -> CoreSettings {
-    let seconds_unless_zero =
-        |name| Some(Duration::from_secs(reader.whole(name))).filter(|time| !time.is_zero());
-    let mut core = CoreSettings {
-        suspect_after: reader.ms("suspect-after-ms"),
-        in_sync_patience: reader.ms("in-sync-patience-ms"),
-        replica_linger: reader.ms("replica-linger-ms"),
-        regroup_after: seconds_unless_zero("regroup-after-s"),
-        delete_unassigned_after: seconds_unless_zero("delete-unassigned-after-s"),
-        busy_tenant_percent: reader.small("busy-tenant-percent"),
-        commit_interval_us: read_commit_interval_us(reader),
-        groups: GroupLimits {
-            claim: reader.ms("group-visibility-timeout-ms"),
-            attempts: reader.small("group-max-attempts"),
-            ..GroupLimits::default()
-        },
-        ..CoreSettings::new(node_id, 1)
-    };
-    for (name, is_on) in core.switches() {
-        *is_on = reader.switch(name);
-    }
-    core
-}
-
-/// An operator who gives `commit-max-delay-us` has said how long records may wait.
-fn read_commit_interval_us(reader: &ValueReader) -> u32 {
-    let interval_us = reader.small("commit-interval-us");
-    if reader.find("commit-max-delay-us").is_some() {
-        0
-    } else {
-        interval_us
     }
 }
 
@@ -364,79 +328,35 @@ fn check_logging(reader: &ValueReader) {
 }
 
 fn read_executor(reader: &ValueReader) -> ExecutorSettings {
+    // It has no effect, and is accepted so that existing configurations stay valid.
+    reader.size("io-memory-bytes");
     ExecutorSettings {
         cores: reader.cores("cores"),
         queue_depth: reader.small("queue-depth"),
-        io_memory_bytes: reader.size("io-memory-bytes"),
         preempt: reader.ms("preempt-ms"),
-        spin: reader.us("spin-us"),
         lane_capacity: reader.size("lane-capacity"),
         stall: reader.ms("stall-ms"),
     }
 }
 
-fn read_storage(reader: &ValueReader) -> StorageSettings {
-    StorageSettings {
+fn read_storage(reader: &ValueReader, executor: &ExecutorSettings) -> StorageConfig {
+    let prewritten_segments = reader.size("prewritten-segments");
+    StorageConfig {
         segment_bytes: reader.whole("segment-bytes"),
         commit_max_bytes: reader.size("commit-max-bytes"),
-        commit_max_delay: reader.us("commit-max-delay-us"),
+        commit_max_delay_us: reader.small("commit-max-delay-us"),
         commits_in_flight: reader.size("commits-in-flight"),
-        sync_method: match reader.word("sync-method") {
+        sync: match reader.word("sync-method") {
             Some("fdatasync") => SyncMethod::Fdatasync,
-            Some(_) | None => SyncMethod::Odsync,
+            Some(_) | None => SyncMethod::ODsync,
         },
         max_queued_bytes: reader.size("max-queued-bytes"),
-        prewritten_segments: reader.size("prewritten-segments"),
+        prewritten_segments,
+        refill_below_segments: prewritten_segments.div_ceil(2),
         recent_bytes: reader.size("recent-bytes"),
         reserve_bytes: reader.whole("reserve-bytes"),
-        retention_bytes: reader.whole("retention-bytes"),
-        retention_age: Duration::from_secs(reader.whole("retention-age-s")),
-    }
-}
-
-fn read_peer(reader: &ValueReader) -> PeerSettings {
-    let files = reader.together(["internal-tls-cert", "internal-tls-key", "internal-tls-ca"]);
-    PeerSettings {
-        tls: files.map(|[cert, key, ca]| PeerTlsPaths { cert, key, ca }),
-        in_flight: reader.size("peer-in-flight"),
-        in_flight_bytes: reader.whole("peer-in-flight-bytes"),
-        rebuilds_at_once: reader.size("rebuilds-at-once"),
-        streams: reader.small("peer-streams") as u8,
-        inbound_in_flight: reader.size("peer-inbound-in-flight"),
-        connections: reader.size("peer-connections"),
-        connections_per_node: reader.size("peer-connections-per-node"),
-        request_timeout: reader.ms("peer-request-timeout-ms"),
-        connect_timeout: reader.ms("peer-connect-timeout-ms"),
-        keep_alive: reader.ms("peer-keep-alive-ms"),
-        idle_timeout: reader.ms("peer-idle-timeout-ms"),
-        unused_close: reader.ms("peer-unused-close-ms"),
-        backoff_min: reader.ms("peer-backoff-min-ms"),
-        backoff_max: reader.ms("peer-backoff-max-ms"),
-        refused_backoff: reader.ms("peer-refused-backoff-ms"),
-        stream_window_bytes: reader.small("peer-receive-window-bytes"),
-        connection_window_bytes: reader.small("peer-connection-window-bytes"),
-        send_window_bytes: reader.whole("peer-send-window-bytes"),
-    }
-}
-
-fn read_client(reader: &ValueReader) -> ClientSettings {
-    let files = reader.together(["client-cert", "client-key"]);
-    ClientSettings {
-        cert_and_key: files.map(|[cert, key]| (cert, key)),
-        require_alpn: reader.switch("require-alpn"),
-        max_connections: reader.size("max-connections"),
-        streams: reader.small("client-streams"),
-        max_subscriptions: reader.size("max-subscriptions"),
-        queued_bytes: reader.size("client-queued-bytes"),
-        buffered_bytes: reader.size("client-buffered-bytes"),
-        idle_timeout: reader.ms("client-idle-timeout-ms"),
-        auth_timeout: reader.ms("auth-timeout-ms"),
-        max_frame_bytes: reader.small("max-client-frame-bytes"),
-        stream_window_bytes: reader.small("client-receive-window-bytes"),
-        connection_window_bytes: reader.small("client-connection-window-bytes"),
-        publish_answer_timeout: reader.ms("publish-answer-timeout-ms"),
-        quorum_timeout: reader.ms("quorum-timeout-ms"),
-        token_cache_entries: reader.size("token-cache-entries"),
+        queue_depth: executor.queue_depth,
+        ..StorageConfig::new("", 0, executor.cores.count() as u16)
     }
 }
 
@@ -468,25 +388,5 @@ mod tests {
             Setting::all().count(),
             "a name is declared twice"
         );
-    }
-
-    #[test]
-    fn a_commit_delay_that_is_given_replaces_the_commit_interval() {
-        let interval_us = |settings: &[(&'static str, &str)]| {
-            let mut args = ServeArgs::default();
-            for (name, value) in settings {
-                assert!(args.set(name, *value));
-            }
-            let values = gather(&args, &[], &mut Vec::new());
-            read_commit_interval_us(&ValueReader::new(&values))
-        };
-        let node = NodeId::new("a").expect("a valid id");
-        assert_eq!(
-            interval_us(&[]),
-            CoreSettings::new(node, 1).commit_interval_us
-        );
-        assert_eq!(interval_us(&[("commit-interval-us", "1ms")]), 1000);
-        assert_eq!(interval_us(&[("commit-max-delay-us", "0")]), 0);
-        assert_eq!(interval_us(&[("commit-max-delay-us", "200")]), 0);
     }
 }

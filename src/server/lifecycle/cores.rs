@@ -11,11 +11,12 @@ use shard_executor::stall::StallEvent;
 use shard_executor::topology::Placement;
 use shard_executor::{Inbox, Mesh, StallMonitor};
 use storage_uring::RecoveredSet;
+use storage_uring::{FaultPlan, StorageConfig};
 
 use super::serve::{ServeError, start_error};
-use super::settings;
 use crate::admin::SharedState;
 use crate::config::Config;
+use crate::config::FAULTS_VARIABLE;
 use crate::host::{CoreEnd, CoreParts, CoreThread};
 use crate::quic::{ServerTls, SharedKeys};
 use crate::tls::PeerTls;
@@ -51,7 +52,7 @@ pub(super) fn start_cores(
     state: &Arc<SharedState>,
     inputs: CoreInputs,
 ) -> Result<RunningCores, ServeError> {
-    let settings = Arc::new(settings::core_settings(config));
+    let settings = Arc::new(config.core.clone());
     let (ended_tx, ended) = mpsc::channel();
     let (cut_tx, cut) = mpsc::channel();
     let (ready_tx, ready) = mpsc::channel();
@@ -82,7 +83,12 @@ pub(super) fn start_cores(
             ..CoreSpec::new(index)
         };
         let thread = CoreThread {
-            storage: settings::storage_config(config, index as u16),
+            storage: StorageConfig {
+                dir: config.data_dir.clone(),
+                core_index: index as u16,
+                faults: injected_faults(),
+                ..config.storage.clone()
+            },
             recovered: Arc::clone(&inputs.recovered),
             ready: ready_tx.clone(),
             ended: ended_tx.clone(),
@@ -117,4 +123,15 @@ fn count_stalls(
         }
     })
     .map_err(|error| start_error("cannot start the stall monitor", &error))
+}
+
+/// Faults of the disk that a test asks a broker of a debug build for, as a TOML document.
+fn injected_faults() -> Option<FaultPlan> {
+    let variable = FAULTS_VARIABLE?;
+    let text = std::env::var(variable).ok()?;
+    match toml::from_str(&text) {
+        Ok(plan) => Some(plan),
+        // Only a test can get here, and one whose faults are not injected proves nothing.
+        Err(error) => panic!("{variable}: {error}"),
+    }
 }

@@ -13,7 +13,6 @@ pub mod recover;
 mod resolver;
 mod secret;
 mod serve;
-mod settings;
 mod signals;
 mod watch;
 

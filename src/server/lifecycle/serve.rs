@@ -16,7 +16,7 @@ use felix_uring_engine::metrics::{CoreMetrics, MetricsHub};
 use felix_uring_protocol::ids::NodeId;
 use shard_executor::rt::CoreHandle;
 use shard_executor::topology::{
-    CoreRequest, Placement, Topology, place, place_oversubscribed, usable_cpus, use_control_cpus,
+    Placement, Topology, place, place_oversubscribed, usable_cpus, use_control_cpus,
 };
 use shard_executor::{InboxSender, StallMonitor, inbox};
 
@@ -29,9 +29,9 @@ use super::member::Membership;
 use super::recover::{assign_logs, recover};
 use super::resolver::Resolver;
 use super::signals::Signals;
-use super::{data_dir, secret, settings};
+use super::{data_dir, secret};
 use crate::admin::{AdminServer, CatalogSnapshot, DiskLayout, Guard, NodeInfo, SharedState};
-use crate::config::{Config, CoreSelection, Loaded};
+use crate::config::{Config, Loaded};
 use crate::host::catalog_outbox::INBOX_CAPACITY;
 use crate::preflight::{self, Demand, PreflightInput};
 use crate::quic::{ServerTls, bind_reuseport};
@@ -95,13 +95,6 @@ pub(super) fn start_error(what: &str, error: &dyn std::fmt::Display) -> ServeErr
     ServeError::Start(format!("{what}: {error}"))
 }
 
-fn core_request(selection: &CoreSelection) -> CoreRequest {
-    match selection {
-        CoreSelection::Count(count) => CoreRequest::Count(*count),
-        CoreSelection::List(cpus) => CoreRequest::List(cpus.clone()),
-    }
-}
-
 /// Whether the host has what a broker of this configuration needs.
 pub fn preflight_report(config: &Config) -> preflight::PreflightReport {
     let mut data_dirs = config.data_dirs();
@@ -114,10 +107,9 @@ pub fn preflight_report(config: &Config) -> preflight::PreflightReport {
 fn report_for(config: &Config, data_dirs: Vec<PathBuf>) -> preflight::PreflightReport {
     let cores = config.executor.cores.count();
     let storage = &config.storage;
-    let share = settings::CoreShare::new(&config.client, cores);
     let input = PreflightInput::new(
         data_dirs.first().cloned(),
-        core_request(&config.executor.cores),
+        config.executor.cores.clone(),
         config.executor.queue_depth as usize,
     );
     let demand = Demand {
@@ -125,7 +117,8 @@ fn report_for(config: &Config, data_dirs: Vec<PathBuf>) -> preflight::PreflightR
         oversubscribe: config.oversubscribe,
         data_dirs,
         log_bytes_per_core: (storage.recent_bytes + storage.max_queued_bytes) as u64,
-        client_bytes_per_core: (share.buffered_bytes + share.queued_bytes) as u64,
+        client_bytes_per_core: (config.core.client_buffered_bytes + config.core.client_queued_bytes)
+            as u64,
         segment_bytes: storage.segment_bytes,
         prewritten_segments: storage.prewritten_segments as u64,
         reserve_bytes: storage.reserve_bytes,
@@ -297,7 +290,7 @@ impl Broker {
         tracing::info!(node = %config.node_id, cores = core_count, client = %config.client_listen, internal = %config.internal_listen, admin = %config.admin_listen, "ready");
         Ok(Some(Self {
             node_id: config.node_id.clone(),
-            shutdown_deadline: config.shutdown_deadline,
+            shutdown_deadline: config.core.drain_patience,
             state,
             admin,
             cores: cores.threads,
@@ -354,7 +347,7 @@ fn start_admin(
 
 fn server_tls(config: &Config, tls: &ClientTls) -> ServerTls {
     let with_alpn = Arc::clone(tls.with_alpn());
-    if config.client.require_alpn {
+    if config.require_alpn {
         return ServerTls::Strict(with_alpn);
     }
     ServerTls::AlpnOptional {
@@ -453,7 +446,7 @@ fn placement(config: &Config) -> Result<Placement, ServeError> {
     } else {
         place
     };
-    place(&core_request(&config.executor.cores), &topology, &allowed)
+    place(&config.executor.cores, &topology, &allowed)
         .map_err(|error| ServeError::HostUnfit(error.to_string()))
 }
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{CommandFactory, Parser};
-use felix_uring_server::config::{Config, CoreSelection, SETTINGS, ServeArgs, reference};
+use felix_uring_server::config::{Config, SETTINGS, ServeArgs, reference};
 
 use super::{Site, assert_has};
 
@@ -21,11 +21,11 @@ fn flag_over_environment_over_file_over_default() {
     site.set("lane-capacity", "2000");
     let config = site.load().expect("good").config;
     assert_eq!(config.executor.queue_depth, 256);
-    assert_eq!(config.executor.spin, Duration::from_micros(20));
+    assert_eq!(config.core.spin, Duration::from_micros(20));
     assert_eq!(config.executor.lane_capacity, 2000);
     assert_eq!(config.executor.preempt, Duration::from_millis(1));
     assert_eq!(config.storage.segment_bytes, 32 << 20);
-    assert_eq!(config.executor.cores, CoreSelection::List(vec![0, 1]));
+    assert_eq!(config.executor.cores, "0-1".parse().unwrap());
     // An environment variable can also name the configuration file.
     let path = site
         .args
@@ -114,7 +114,7 @@ fn the_printed_configuration_can_be_fed_back_in() {
     assert_eq!(values(&second.print()), values(&printed));
     assert_eq!(second.executor, first.executor);
     assert_eq!(second.peer, first.peer);
-    assert_eq!(second.executor.spin, Duration::from_micros(7));
+    assert_eq!(second.core.spin, Duration::from_micros(7));
     assert!(site.load().is_ok());
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use felix_uring_server::config::{CoreSelection, ServeArgs, SyncMethod, load};
+use felix_uring_server::config::{ServeArgs, load};
 
 use super::{Site, assert_has, now_s};
 
@@ -16,10 +16,13 @@ fn defaults_and_warnings_of_a_plain_broker() {
         "127.0.0.1:5000".parse().expect("address")
     );
     assert_eq!(config.storage.segment_bytes, 64 << 20);
-    assert_eq!(config.storage.sync_method, SyncMethod::Odsync);
-    assert_eq!(config.executor.cores, CoreSelection::Count(1));
-    assert_eq!(config.peer.request_timeout, Duration::from_secs(5));
-    assert!(config.peer.tls.is_none() && !loaded.peer_tls.is_authenticated());
+    assert_eq!(config.storage.sync, storage_uring::SyncMethod::ODsync);
+    assert_eq!(config.executor.cores.to_string(), "1");
+    assert_eq!(
+        config.core.link_limits.request_timeout,
+        Duration::from_secs(5)
+    );
+    assert!(config.peer_tls.is_none() && !loaded.peer_tls.is_authenticated());
     assert_eq!(loaded.catalog.catalog.nodes().len(), 2);
     assert_eq!(loaded.warnings.len(), 1, "{:?}", loaded.warnings);
     assert_has(

@@ -8,7 +8,7 @@ use super::*;
 use crate::etcd::disks::Disks;
 use crate::etcd::store::{Change, Entry};
 use crate::etcd::values::{Cluster, ClusterState, Id, Node};
-use crate::{CorePins, RouteBuilder, RouteTable, core_of};
+use crate::{CorePins, RouteBuilder, RouteTable};
 
 const CORES: u16 = 16;
 

@@ -82,7 +82,7 @@ impl CatalogKeeper {
             dir: dir.clone(),
             storage: membership::directory_id(dir)?,
             writer: DirWriter::start(dir.clone())?,
-            grace: config.retention_grace,
+            grace: config.core.retention_grace,
             state: Arc::clone(state),
             tls: Arc::clone(tls.client_config()),
             has_peer_certificates: tls.is_authenticated(),
@@ -108,7 +108,7 @@ impl CatalogKeeper {
                 &dir.display(),
             ));
         }
-        keeper.writer.timeout = config.disk_stall.min(config.shutdown_deadline / 2);
+        keeper.writer.timeout = config.disk_stall.min(config.core.drain_patience / 2);
         keeper.report_waiting(started);
         Ok(keeper)
     }

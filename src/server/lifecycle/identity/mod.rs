@@ -100,7 +100,7 @@ pub(super) fn open_guard(
             path.display()
         );
     }
-    let grace = Grace::new(config.retention_grace, default_retention(config));
+    let grace = Grace::new(config.core.retention_grace, default_retention(config));
     let guard = Guard::new(node, authorities(config), saved.clone(), stored, grace);
     Ok((guard, saved))
 }
@@ -188,7 +188,7 @@ fn refused(errors: CatalogErrors) -> ServeError {
 
 /// Fingerprints of the peer CAs. The file was validated with the configuration.
 fn authorities(config: &Config) -> BTreeSet<String> {
-    let paths = config.peer.tls.as_ref();
+    let paths = config.peer_tls.as_ref();
     let pem = paths.and_then(|paths| std::fs::read_to_string(&paths.ca).ok());
     let pem = pem.unwrap_or_default().replace('\u{feff}', "");
     let certificates = CertificateDer::pem_slice_iter(pem.as_bytes()).flatten();
@@ -206,7 +206,7 @@ fn stored_shards(logs: impl Iterator<Item = (LogName, u64)>) -> Stored {
 
 pub(super) fn default_retention(config: &Config) -> Limits {
     Limits {
-        bytes: Some(config.storage.retention_bytes),
-        age_s: Some(config.storage.retention_age.as_secs()),
+        bytes: Some(config.core.retention.bytes),
+        age_s: Some(config.core.retention.age_us / 1_000_000),
     }
 }

@@ -101,7 +101,10 @@ impl Admission {
 
     /// The catalog as the cores are to follow it.
     pub(super) fn in_force(&mut self, catalog: &Catalog, now: MonoTime) -> Arc<Catalog> {
-        warn_lowered(self.guard.accept(catalog, now), self.config.retention_grace);
+        warn_lowered(
+            self.guard.accept(catalog, now),
+            self.config.core.retention_grace,
+        );
         let mut in_force = self.guard.in_force(catalog);
         self.objection = in_force.withhold_below(&self.floor).map(|shard| {
             format!("the catalog has {shard} below a generation that this broker has accepted; if etcd was restored, run `felix-uring cluster recover`")

@@ -153,7 +153,7 @@ impl Membership {
                 .and_then(|()| files::remove_override(dir))
                 .map_err(|error| start_error("cannot write to the data directory", &error))?;
         }
-        membership.writer.timeout = config.disk_stall.min(config.shutdown_deadline / 2);
+        membership.writer.timeout = config.disk_stall.min(config.core.drain_patience / 2);
         Ok(Some((membership, catalog)))
     }
 
