@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use felix_uring_protocol::permission::Right;
+use felix_uring_protocol::permission::Permission;
 use http::Uri;
 use serde::{Deserialize, Serialize};
 
@@ -301,8 +301,8 @@ fn read_rule(mut section: Section, tenant: &str, faults: &mut Faults) -> Rule {
         section.missing(faults, "permissions", &format!("[{example}]"));
     }
     for Located { value, line } in &permissions {
-        let flaw = match Right::parse(value) {
-            Ok(right) if right.concerns(tenant) => continue,
+        let flaw = match Permission::parse(value) {
+            Ok(permission) if permission.concerns(tenant) => continue,
             Ok(_) => format!("it covers nothing of the tenant {tenant:?}"),
             Err(why) => why.to_string(),
         };

@@ -294,7 +294,7 @@ fn permissions_are_parsed_strictly() {
     for action in Action::ALL {
         assert_eq!(Action::from_text(action.as_str()), Some(*action));
     }
-    assert_eq!(Action::ALL.len(), 15);
+    assert_eq!(Action::ALL.len(), 16);
     for bad in ["", "stream.publish", "stream.publish*"] {
         assert_eq!(
             Permission::parse(bad),

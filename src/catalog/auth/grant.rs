@@ -1,7 +1,7 @@
 //! What the holder of a verified token may do.
 
 use felix_uring_protocol::ids::TenantId;
-use felix_uring_protocol::permission::{Action, Permission, TRIM_PREFIX};
+use felix_uring_protocol::permission::{Action, Permission};
 
 use super::LEEWAY_S;
 use super::error::AuthError;
@@ -154,19 +154,6 @@ impl Grant {
                 let covers =
                     |it: &Permission| it.pattern.covers_key(cache, key.as_bytes(), is_prefix);
                 self.holds(action, cache) || self.granting(action).any(covers)
-            })
-    }
-
-    /// Whether the holder has `stream.trim` or `stream.manage` on a stream. Only for a grant from `Verifier::verify`.
-    #[doc(hidden)]
-    #[deprecated(since = "0.4.0", note = "use `Issue::allows_trim`")]
-    pub fn allows_trim(&self, tenant: &str, namespace: &str, stream: &str) -> bool {
-        let resource = format!("{TRIM_PREFIX}stream:{tenant}/{namespace}/{stream}");
-        self.is_own(tenant)
-            && self.granting(Action::StreamManage).any(|it| {
-                let is_trim = it.pattern.as_str().starts_with(TRIM_PREFIX);
-                let start = if is_trim { 0 } else { TRIM_PREFIX.len() };
-                it.pattern.matches(&resource.as_bytes()[start..])
             })
     }
 

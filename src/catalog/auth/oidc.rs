@@ -1,7 +1,7 @@
 //! The claims of an OpenID Connect issuer's token, and the permissions that a tenant's rules give them.
 
 use felix_uring_protocol::ids::TenantId;
-use felix_uring_protocol::permission::Right;
+use felix_uring_protocol::permission::Permission;
 use serde_json::Value;
 
 use super::tenant::Accepted;
@@ -87,11 +87,10 @@ pub(super) fn accept(
         .iter()
         .filter(applies)
         .flat_map(|it| &it.permissions);
-    let rights = Vec::from_iter(granted.filter_map(|text| Right::parse(text).ok()));
-    if rights.is_empty() {
+    let perms = Vec::from_iter(granted.filter_map(|text| Permission::parse(text).ok()));
+    if perms.is_empty() {
         return Err(Denial::NoRule);
     }
-    let (perms, other_rights) = Right::split(rights);
     let grant = Grant {
         tenant: tenant.clone(),
         sub: sub.to_owned(),
@@ -101,7 +100,6 @@ pub(super) fn accept(
     };
     Ok(Accepted {
         grant,
-        other_rights,
         issued_at_s: seconds(&claims["iat"])?.unwrap_or(0),
     })
 }

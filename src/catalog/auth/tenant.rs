@@ -6,12 +6,12 @@
 use std::sync::Arc;
 
 use felix_uring_protocol::ids::TenantId;
-use felix_uring_protocol::permission::Right;
+use felix_uring_protocol::permission::Permission;
 use serde::Deserialize;
 
 use super::jwt::{Jwt, Key};
 use super::key_ring::KeyRing;
-use super::{AUDIENCE, Action, AuthError, Denial, Grant, ISSUER, Resource, Verified, oidc};
+use super::{AUDIENCE, AuthError, Denial, Grant, ISSUER, Verified, oidc};
 use crate::issuer_options::TrustOptions;
 use crate::jwk::algorithm;
 use crate::trust::{Issuer, KeySource, Trust};
@@ -31,44 +31,25 @@ pub(super) struct TenantAccess {
     issuer_keys: Vec<Arc<[Key]>>,
 }
 
-/// What a token says beyond its public [`Grant`], which cannot grow: its other rights, and when, by whom and with which
-/// key it was issued. By those the catalog can withdraw it.
+/// What a token says beyond its [`Grant`]: when, by whom and with which key it was issued. By those the catalog can
+/// withdraw it.
 #[derive(Debug, Clone)]
 #[doc(hidden)]
 pub struct Issue {
     at_s: u64,
     key: [u8; 32],
     foreign: Option<Arc<Foreign>>,
-    /// `None` instead of an empty list, which is free to clone.
-    other_rights: Option<Arc<[Right]>>,
 }
 
 impl Issue {
     pub(super) fn is_foreign(&self) -> bool {
         self.foreign.is_some()
     }
-
-    pub(super) fn other_rights(&self) -> &[Right] {
-        self.other_rights.as_deref().unwrap_or_default()
-    }
-
-    /// Whether the token, whose grant is `grant`, has `stream.trim` or `stream.manage` on a stream.
-    pub fn allows_trim(&self, grant: &Grant, tenant: &str, namespace: &str, stream: &str) -> bool {
-        let resource = format!("stream:{tenant}/{namespace}/{stream}");
-        let covers = |right: &Right| matches!(right, Right::Trim(pattern) if pattern.matches(resource.as_bytes()));
-        let may_trim = grant.tenant.as_str() == tenant && self.other_rights().iter().any(covers);
-        may_trim
-            || grant.allows(
-                Action::StreamManage,
-                &Resource::stream(tenant, namespace, stream),
-            )
-    }
 }
 
 /// The claims of a token, once its tenant has accepted them.
 pub(super) struct Accepted {
     pub grant: Grant,
-    pub other_rights: Vec<Right>,
     pub issued_at_s: u64,
 }
 
@@ -78,7 +59,6 @@ impl Accepted {
             at_s: self.issued_at_s,
             key,
             foreign: foreign.map(Arc::new),
-            other_rights: (!self.other_rights.is_empty()).then(|| self.other_rights.into()),
         };
         Verified {
             grant: Arc::new(self.grant),
@@ -87,16 +67,12 @@ impl Accepted {
     }
 
     /// Whether these claims give the same subject all that it was given earlier.
-    fn includes(&self, grant: &Grant, issue: &Issue) -> bool {
+    fn includes(&self, grant: &Grant) -> bool {
         self.grant.sub == grant.sub
             && grant
                 .perms
                 .iter()
                 .all(|permission| self.grant.perms.contains(permission))
-            && issue
-                .other_rights()
-                .iter()
-                .all(|right| self.other_rights.contains(right))
     }
 }
 
@@ -251,7 +227,7 @@ impl TenantAccess {
             let (issuer, issuer_keys) = found.ok_or(Denial::KeyRemoved)?;
             let options = self.options.of(&issuer.url);
             let now = oidc::accept(issuer, options, &token.claims, &grant.tenant);
-            if !now.is_ok_and(|now| now.includes(grant, issue)) {
+            if !now.is_ok_and(|now| now.includes(grant)) {
                 return Err(Denial::RulesChanged);
             }
             keys = issuer_keys;
@@ -295,18 +271,20 @@ fn accept_claims(claims: Claims, tenant: &TenantId) -> Result<Accepted, AuthErro
     if claims.sub.is_empty() {
         return Err(AuthError::BadClaims);
     }
-    let rights: Result<_, _> = claims.perms.iter().map(|text| Right::parse(text)).collect();
-    let (perms, other_rights) = Right::split(rights.or(Err(AuthError::BadPermission))?);
+    let perms: Result<_, _> = claims
+        .perms
+        .iter()
+        .map(|text| Permission::parse(text))
+        .collect();
     let grant = Grant {
         tenant: tenant.clone(),
         sub: claims.sub,
         exp: claims.exp,
         nbf: claims.nbf,
-        perms,
+        perms: perms.or(Err(AuthError::BadPermission))?,
     };
     Ok(Accepted {
         grant,
-        other_rights,
         issued_at_s: claims.iat,
     })
 }

@@ -7,6 +7,7 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
 use serde_json::{Value, json};
 
 use super::key_ring::{Fetched, KeyRing};
+use super::{Action, Resource};
 use super::{AuthError, Denial, SigningKey, Verifier};
 use crate::trust::KeySource;
 use crate::{Catalog, describe_changes, parse_catalog};
@@ -113,12 +114,16 @@ fn access_follows_each_tenants_rules_and_ends_with_a_rule_or_key() {
     let (ring, mut verifier) = start(&format!("{TENANT}{other}"));
     let [ours, theirs] =
         ["t", "u"].map(|it| verifier.verify_stream(&token(1, json!({})), it, 0).unwrap());
-    assert!(ours.issue.allows_trim(&ours.grant, "t", "n", "s"));
-    assert!(!theirs.issue.allows_trim(&theirs.grant, "u", "n", "s"));
-    assert_eq!(
-        ours.clone().into_public().perms[0].to_string(),
-        "stream.trim:stream:t/*"
+    assert!(
+        ours.grant
+            .allows(Action::StreamTrim, &Resource::stream("t", "n", "s"))
     );
+    assert!(
+        !theirs
+            .grant
+            .allows(Action::StreamTrim, &Resource::stream("u", "n", "s"))
+    );
+    assert_eq!(ours.grant.perms[0].to_string(), "stream.trim:stream:t/*");
     for (tenant, standing) in [
         (TENANT.replace("t/*", "t/n/*"), Err(Denial::RulesChanged)),
         (

@@ -50,18 +50,6 @@ pub struct Verified {
     pub issue: Issue,
 }
 
-impl Verified {
-    /// The grant for users of the library, which lists all rights of the token as permissions.
-    pub fn into_public(mut self) -> Arc<Grant> {
-        for right in self.issue.other_rights() {
-            Arc::make_mut(&mut self.grant)
-                .perms
-                .push(right.clone().into_permission());
-        }
-        self.grant
-    }
-}
-
 fn tenants_of(catalog: &Catalog, ring: &KeyRing) -> NameMap<TenantId, TenantAccess> {
     let entry = |tenant: &Tenant| {
         let access = TenantAccess::new(catalog, tenant, ring);
@@ -150,7 +138,7 @@ impl Verifier {
         now_s: u64,
     ) -> Result<Arc<Grant>, AuthError> {
         match self.judge(token, tenant, |grant| grant.check_time(now_s)) {
-            Ok(verified) => Ok(verified.into_public()),
+            Ok(verified) => Ok(verified.grant),
             Err(Denial::Token(error)) => Err(error),
             Err(Denial::UnknownKey | Denial::FetchingKey) => Err(AuthError::BadSignature),
             Err(Denial::MissingClaim | Denial::NoRule) => Err(AuthError::BadClaims),

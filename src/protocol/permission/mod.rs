@@ -1,13 +1,8 @@
 //! Permissions, `action:pattern`, as tokens and the rules of the catalog have them.
 
 mod pattern;
-mod right;
 
 pub use pattern::Pattern;
-pub use right::Right;
-
-/// Marks the pattern of the [`Permission`] that shows a [`Right::Trim`] to users of the library. No resource begins so.
-pub const TRIM_PREFIX: &str = "trim:";
 
 named_enum! {
     /// What a permission allows. Some are for other services and only need to be known.
@@ -37,12 +32,14 @@ named_enum! {
         TenantManage = "tenant.manage",
         /// Control plane.
         NamespaceManage = "ns.manage",
-        /// Control plane; implies [`Action::GroupManage`].
+        /// Control plane; implies [`Action::GroupManage`] and [`Action::StreamTrim`].
         StreamManage = "stream.manage",
         /// Control plane.
         CacheManage = "cache.manage",
         /// Control plane.
         NodeManage = "node.manage",
+        /// Delete the oldest records of a stream.
+        StreamTrim = "stream.trim",
     }
     /// The spelling in a token.
     pub const fn as_str;
@@ -61,7 +58,7 @@ impl Action {
     pub fn implied_by(self) -> Option<Self> {
         match self {
             Self::GroupConsume => Some(Self::StreamSubscribe),
-            Self::GroupManage => Some(Self::StreamManage),
+            Self::GroupManage | Self::StreamTrim => Some(Self::StreamManage),
             _ => None,
         }
     }
@@ -88,18 +85,32 @@ pub struct Permission {
 }
 
 impl Permission {
-    /// Parses `action:pattern`, split at the first colon. `stream.trim:PATTERN` has no [`Action`], and is given as
-    /// `stream.manage` on `trim:PATTERN`, which covers no stream.
+    /// Parses `action:pattern`, split at the first colon.
     pub fn parse(text: &str) -> Result<Self, PermissionError> {
-        Right::parse(text).map(Right::into_permission)
+        let (action, pattern) = text.split_once(':').ok_or(PermissionError::NoColon)?;
+        Ok(Self {
+            action: Action::from_text(action).ok_or(PermissionError::UnknownAction)?,
+            pattern: Pattern::new(pattern),
+        })
+    }
+
+    /// Whether it can cover anything that a token of `tenant` may use.
+    #[doc(hidden)]
+    pub fn concerns(&self, tenant: &str) -> bool {
+        let covers = |kind| {
+            self.pattern
+                .could_match_below(format!("{kind}:{tenant}/").as_bytes())
+        };
+        match self.action {
+            Action::NodeView => true,
+            Action::StreamTrim => covers("stream"),
+            _ => ["stream", "group", "cache"].into_iter().any(covers),
+        }
     }
 }
 
 impl std::fmt::Display for Permission {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match (self.action, self.pattern.as_str().strip_prefix(TRIM_PREFIX)) {
-            (Action::StreamManage, Some(pattern)) => write!(f, "stream.trim:{pattern}"),
-            (action, _) => write!(f, "{}:{}", action.as_str(), self.pattern.as_str()),
-        }
+        write!(f, "{}:{}", self.action.as_str(), self.pattern.as_str())
     }
 }

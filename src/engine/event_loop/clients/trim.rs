@@ -38,10 +38,8 @@ impl<H: Host> Stream<'_, H> {
         identity: &Identity,
         m: &Trim,
     ) -> Result<(), Refusal> {
-        if !identity
-            .issue
-            .allows_trim(&identity.grant, &m.tenant_id, &m.namespace, &m.stream)
-        {
+        let stream = Resource::stream(&m.tenant_id, &m.namespace, &m.stream);
+        if !identity.grant.allows(Action::StreamTrim, &stream) {
             return Err(of_route_refusal(RouteRefusal::Forbidden));
         }
         let shard = shard_at(
