@@ -7,6 +7,7 @@ use std::io;
 use std::path::Path;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use felix_uring_protocol::text::without_byte_order_mark;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -232,7 +233,7 @@ fn has_other_purpose(jwk: &Value) -> bool {
 
 /// A mistyped key is an error: leaving it out would end its tokens without a word.
 fn parse_key_set(text: &str) -> Result<Vec<Value>, String> {
-    let set: Value = serde_json::from_str(text.trim_start_matches('\u{feff}'))
+    let set: Value = serde_json::from_str(without_byte_order_mark(text))
         .map_err(|error| format!("is not JSON: {error}"))?;
     let listed = set["keys"].as_array().ok_or("has no list \"keys\"")?;
     let mut keys = Vec::new();

@@ -2,6 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use felix_uring_protocol::text::without_byte_order_mark;
 use serde::Deserialize;
 
 use super::model::TenantKey;
@@ -60,7 +61,7 @@ pub(super) fn decode_x(text: &str) -> Option<[u8; 32]> {
 
 /// The Ed25519 signature keys of a key set, in its order.
 pub fn parse_jwks(json: &str) -> Result<Vec<TenantKey>, JwksError> {
-    let json = json.trim_start_matches('\u{feff}');
+    let json = without_byte_order_mark(json);
     let set: KeySet = serde_json::from_str(json).map_err(|e| JwksError::Json(e.to_string()))?;
     let mut keys = Vec::new();
     for key in set.keys.iter().filter(|key| key.is_ed25519_signature()) {

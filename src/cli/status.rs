@@ -109,8 +109,8 @@ struct Port<'a> {
     client: &'a AdminClient,
     host: &'a str,
     addr: SocketAddr,
-    /// The further addresses of `host`.
-    others: Vec<SocketAddr>,
+    /// All addresses of `host`, of which `addr` is the first.
+    addrs: Vec<SocketAddr>,
     timeout: Duration,
 }
 
@@ -122,7 +122,7 @@ impl Port<'_> {
     fn get(&self, path: &str) -> Result<HttpResponse, CommandError> {
         let answer = self
             .client
-            .get_from_any(self.host, (self.addr, &self.others), path, self.timeout)
+            .get_from_any(self.host, &self.addrs, path, self.timeout)
             .map_err(unreachable)?;
         match answer.refusal() {
             Some(why) => Err(CommandError::new(
@@ -230,12 +230,13 @@ fn resolve<'a>(
     let host = client.host_of(text).map_err(CommandError::usage)?;
     host.to_socket_addrs()
         .ok()
-        .and_then(|mut found| {
+        .and_then(|found| {
+            let addrs = Vec::from_iter(found);
             Some(Port {
                 client,
                 host,
-                addr: found.next()?,
-                others: found.collect(),
+                addr: *addrs.first()?,
+                addrs,
                 timeout,
             })
         })

@@ -9,6 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use clap::{Args, Subcommand};
 use felix_uring_catalog::auth::{AuthError, MintError, MintRequest, SigningKey, mint};
 use felix_uring_protocol::ids::TenantId;
+use felix_uring_protocol::text::without_byte_order_mark;
 use felix_uring_server::local_cluster::data_permissions;
 use serde_json::json;
 
@@ -124,7 +125,7 @@ fn parse_tenant(text: &str) -> Result<String, String> {
 
 /// A token as it is pasted, or read from a file.
 pub(super) fn credential(text: &str) -> Result<felix_uring_catalog::auth::Credential, String> {
-    let text = text.trim_start_matches('\u{feff}').trim();
+    let text = without_byte_order_mark(text.as_str()).trim();
     not_empty(text.strip_prefix("Bearer ").unwrap_or(text))
         .map(|it| felix_uring_catalog::auth::Credential::new(&it))
 }

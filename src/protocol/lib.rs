@@ -49,6 +49,7 @@ pub mod limits;
 pub mod permission;
 #[allow(missing_docs, reason = "not part of the documented library")]
 pub mod stall;
+pub mod text;
 pub mod time;
 pub mod tls_refusal;
 pub mod units;

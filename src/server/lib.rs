@@ -29,4 +29,6 @@ pub mod logging;
 pub mod preflight;
 #[doc(hidden)]
 pub mod quic;
+#[doc(hidden)]
+pub mod race;
 pub mod tls;

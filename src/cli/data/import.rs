@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use felix_uring_protocol::text::without_byte_order_mark;
 use felix_uring_protocol::wire::client::Blob;
 use felix_uring_protocol::wire::routing::Routing;
 use serde::de::IgnoredAny;
@@ -91,13 +92,9 @@ pub(super) struct Line<'a> {
     pub dropped: Vec<Dropped>,
 }
 
-/// Each of several concatenated files may begin with a byte-order mark, so any line can have one.
-pub(super) fn without_byte_order_mark(text: &[u8]) -> &[u8] {
-    text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text)
-}
-
 /// `None` for a blank line. An error continues "line 7".
 pub(super) fn parse_json(line: &[u8]) -> Result<Option<Line<'static>>, String> {
+    // Each of several concatenated files may begin with a byte-order mark, so any line can have one.
     let line = without_byte_order_mark(line);
     if line.trim_ascii().is_empty() {
         return Ok(None);

@@ -6,10 +6,11 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use felix_uring_protocol::limits::MAX_RECORD_BYTES;
+use felix_uring_protocol::text::without_byte_order_mark;
 use felix_uring_protocol::wire::internal::Payloads;
 use felix_uring_protocol::wire::routing::shard_for_key;
 
-use super::import::{Destination, Dropped, Line, parse_json, without_byte_order_mark};
+use super::import::{Destination, Dropped, Line, parse_json};
 use super::layout::Layout;
 
 /// The most that one read takes, and so about the size of a batch.

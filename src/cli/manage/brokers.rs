@@ -129,10 +129,10 @@ fn ask<T: DeserializeOwned>(
 ) -> Result<T, Box<dyn std::error::Error>> {
     let host = client().host_of(address)?;
     let addrs = Vec::from_iter(host.to_socket_addrs()?);
-    let (first, others) = addrs.split_first().ok_or("it has no address")?;
+    addrs.first().ok_or("it has no address")?;
     let deadline = Instant::now() + timeout;
     loop {
-        let answer = client().get_from_any(host, (*first, others), path, timeout)?;
+        let answer = client().get_from_any(host, &addrs, path, timeout)?;
         if let Some(why) = answer.refusal() {
             // Some callers pass over a broker that does not answer, but this one would if it were asked rightly.
             static WARNED: Once = Once::new();

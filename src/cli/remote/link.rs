@@ -16,8 +16,8 @@ use felix_uring_protocol::wire::internal::{
     BackupAnswer, BackupOp, BackupRequest, ErrorCode, FetchAnswer, FetchForm, FetchRequest,
     FrameReader, Hello, Message, ReadEvent, ReplicaLog, ShardRef, Text, encode, on_answer_event,
 };
+use felix_uring_server::race::first_success;
 use felix_uring_server::tls::PeerTls;
-use futures_util::stream::StreamExt;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use tokio::runtime::Handle;
@@ -25,7 +25,6 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::cluster::locked;
-use super::stagger::staggered;
 use super::workers::{Attempt, Fault};
 use super::{CommandError, Exit};
 
@@ -151,47 +150,46 @@ impl Dialler {
         let remotes = host_port
             .to_socket_addrs()
             .map_err(|error| lost(&peer, &error))?;
-        let attempt = async |remote| (remote, self.connect(node, remote).await);
-        let mut attempts = staggered(remotes.map(attempt), HEAD_START);
-        let link = self.runtime.block_on(async {
-            let mut fault = lost(&peer, &std::io::Error::other("its name has no address"));
-            while let Some((remote, connected)) = attempts.next().await {
-                let error = match connected {
-                    Ok(link) => return Ok(link),
-                    Err(error) => error,
-                };
+        let attempt = async |remote: SocketAddr| {
+            self.connect(node, remote).await.map_err(|error| {
                 // The next attempt gets another source port, in case the network drops only this flow.
                 locked(&self.endpoints).remove(&any_local(remote.is_ipv4()));
-                // A refusal says more than the silence of another address.
-                if matches!(fault, Fault::Transient(_)) {
-                    fault = lost(&peer, &*error);
-                }
-            }
-            Err(fault)
+                lost(&peer, &*error)
+            })
+        };
+        let raced = self
+            .runtime
+            .block_on(first_success(remotes.map(attempt), HEAD_START));
+        let link = raced.map_err(|faults| {
+            // A refusal says more than the silence of another address.
+            let fault = faults
+                .into_iter()
+                .max_by_key(|fault| matches!(fault, Fault::Fatal(_)));
+            fault.unwrap_or_else(|| lost(&peer, &std::io::Error::other("its name has no address")))
         })?;
-        drop(attempts);
         Greeted::await_answer(link)
     }
 
     /// Why this end or `node` refuses the other's certificate. `None` also if `node` does not answer. Nothing is sent
     /// after the TLS handshake.
     pub(crate) fn tls_refusal(&self, node: &NodeId, host_port: &str) -> Option<String> {
+        // A handshake that is refused ends the race too.
         let handshake = async |remote| {
-            let endpoint = self.endpoint(remote).ok()?;
+            let endpoint = self.endpoint(remote).map_err(drop)?;
             let connecting = endpoint.connect_with(self.config.clone(), remote, node.as_str());
-            Some(connecting.ok()?.await)
+            match connecting.map_err(drop)?.await {
+                Err(ConnectionError::TimedOut) => Err(()),
+                outcome => Ok(outcome),
+            }
         };
         let remotes = host_port.to_socket_addrs().ok()?;
-        let mut handshakes = staggered(remotes.map(handshake), HEAD_START);
         let error = self.runtime.block_on(async {
-            loop {
-                match handshakes.next().await? {
-                    Some(Ok(connection)) => {
-                        return timeout(VERDICT_TIMEOUT, connection.closed()).await.ok();
-                    }
-                    Some(Err(ConnectionError::TimedOut)) | None => {}
-                    Some(Err(error)) => return Some(error),
-                }
+            match first_success(remotes.map(handshake), HEAD_START)
+                .await
+                .ok()?
+            {
+                Ok(connection) => timeout(VERDICT_TIMEOUT, connection.closed()).await.ok(),
+                Err(error) => Some(error),
             }
         })?;
         match lost(&format!("{node} at {host_port}"), &error) {

@@ -4,7 +4,6 @@ pub(super) mod cluster;
 pub(super) mod link;
 mod progress;
 pub(super) mod selection;
-mod stagger;
 pub(super) mod workers;
 
 use bytesize::ByteSize;

@@ -1,19 +1,29 @@
-//! The smallest HTTP client that can read our own admin endpoints: one GET, bounded in time and
-//! size, no redirects.
+//! The client for admin ports: one GET with hyper, bounded in time and size. It follows no redirect.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use bytes::Bytes;
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper::Request;
+use hyper::header::{AUTHORIZATION, CONNECTION, HOST};
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, ClientConnection};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
 
 use crate::config::AdminArgs;
+use crate::race::first_success;
 use crate::tls::admin::{client_config, read_tokens};
 
 /// Longest answer read, in bytes.
 const MAX_ANSWER_BYTES: usize = 32 << 20;
+/// How long an address is tried alone. It is short, because some callers wait only a second.
+const HEAD_START: Duration = Duration::from_millis(50);
 
 /// An answer, whatever its status.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,162 +105,131 @@ impl AdminClient {
         path: &str,
         timeout: Duration,
     ) -> Result<HttpResponse, HttpError> {
-        self.get_from_any(host, (addr, &[]), path, timeout)
+        self.get_from_any(host, &[addr], path, timeout)
     }
 
-    /// Like [`Self::get`], for a name with further addresses. Asks the one that accepts a connection first.
-    #[doc(hidden)]
+    /// Like [`Self::get`], for a name with one address or more. Asks the one that accepts a connection first.
     pub fn get_from_any(
         &self,
         host: &str,
-        (first, others): (SocketAddr, &[SocketAddr]),
+        addrs: &[SocketAddr],
         path: &str,
         timeout: Duration,
     ) -> Result<HttpResponse, HttpError> {
-        let deadline = Instant::now() + timeout;
-        let (addr, connected) = connect_to_any(first, others, timeout);
-        let failed = |source: std::io::Error| match source.kind() {
-            std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut => HttpError::Timeout {
-                addr,
-                timeout_ms: timeout.as_millis() as u64,
-            },
-            _ => HttpError::Unreachable { addr, source },
+        let addr = addrs[0];
+        let fetch = || {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build();
+            let runtime = runtime.map_err(|source| HttpError::Unreachable { addr, source })?;
+            let timed =
+                async { tokio::time::timeout(timeout, self.fetch(host, addrs, path)).await };
+            let timeout_ms = timeout.as_millis() as u64;
+            runtime
+                .block_on(timed)
+                .unwrap_or(Err(HttpError::Timeout { addr, timeout_ms }))
         };
-        let mut stream = connected.map_err(failed)?;
-        stream.set_write_timeout(Some(timeout)).map_err(failed)?;
-        stream.set_read_timeout(Some(timeout)).map_err(failed)?;
-        let tls = self.tls.as_ref().map(|config| start_tls(config, host));
-        let mut tls = tls.transpose().map_err(failed)?;
-        let token = self.token.as_ref();
-        let token = token.map_or(String::new(), |it| {
-            format!("Authorization: Bearer {it}\r\n")
-        });
-        let request =
-            format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{token}Connection: close\r\n\r\n");
-        match &mut tls {
-            Some(tls) => rustls::Stream::new(tls, &mut stream).write_all(request.as_bytes()),
-            None => stream.write_all(request.as_bytes()),
+        // The caller's thread may be inside a runtime, where no other can run.
+        let fetched = std::thread::scope(|scope| scope.spawn(fetch).join());
+        fetched.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+
+    async fn fetch(
+        &self,
+        host: &str,
+        addrs: &[SocketAddr],
+        path: &str,
+    ) -> Result<HttpResponse, HttpError> {
+        let connect = async |&addr: &SocketAddr| match TcpStream::connect(addr).await {
+            Ok(stream) => Ok((addr, stream)),
+            Err(source) => Err(HttpError::Unreachable { addr, source }),
+        };
+        let connected = first_success(addrs.iter().map(connect), HEAD_START).await;
+        let (addr, stream) = connected.map_err(|mut errors| errors.remove(0))?;
+        let unreachable = |source| HttpError::Unreachable { addr, source };
+        let mut request = Request::get(path)
+            .header(HOST, host)
+            .header(CONNECTION, "close");
+        if let Some(token) = &self.token {
+            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
-        .map_err(failed)?;
-        let mut answer = Vec::new();
-        let mut chunk = [0u8; 8192];
-        loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return Err(failed(std::io::ErrorKind::TimedOut.into()));
-            }
-            stream.set_read_timeout(Some(left)).map_err(failed)?;
-            let read = match &mut tls {
-                Some(tls) => rustls::Stream::new(tls, &mut stream).read(&mut chunk),
-                None => stream.read(&mut chunk),
-            };
-            match read {
-                Ok(0) => break,
-                Ok(n) => answer.extend_from_slice(&chunk[..n]),
-                // A read with a timeout is interrupted when the process is stopped and continued.
-                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(failed(error)),
-            }
-            if answer.len() > MAX_ANSWER_BYTES {
-                return Err(HttpError::NotHttp {
-                    addr,
-                    why: "the answer is too long",
-                });
-            }
-        }
-        parse(&answer).map_err(|why| HttpError::NotHttp { addr, why })
+        let request = request
+            .body(Empty::new())
+            .map_err(io::Error::other)
+            .map_err(unreachable)?;
+        let Some(config) = &self.tls else {
+            return exchange(addr, stream, request).await;
+        };
+        let name = server_name(host).map_err(unreachable)?;
+        let stream = TlsConnector::from(Arc::clone(config))
+            .connect(name, stream)
+            .await;
+        exchange(addr, stream.map_err(unreachable)?, request).await
     }
 }
 
-fn start_tls(config: &Arc<ClientConfig>, host: &str) -> std::io::Result<ClientConnection> {
-    let name = host
-        .rsplit_once(':')
-        .map_or(host, |(name, _)| name)
-        .trim_matches(['[', ']']);
-    let name = ServerName::try_from(name.to_owned()).map_err(std::io::Error::other)?;
-    ClientConnection::new(Arc::clone(config), name).map_err(std::io::Error::other)
+fn server_name(host: &str) -> io::Result<ServerName<'static>> {
+    let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
+    ServerName::try_from(name.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)
 }
 
-/// Tries all addresses at once, so that a silent one delays no other. If none accepts, returns the last failure.
-fn connect_to_any(
-    first: SocketAddr,
-    others: &[SocketAddr],
-    timeout: Duration,
-) -> (SocketAddr, std::io::Result<TcpStream>) {
-    let connect = move |addr| (addr, TcpStream::connect_timeout(&addr, timeout));
-    if others.is_empty() {
-        return connect(first);
-    }
-    let (sender, attempts) = std::sync::mpsc::channel();
-    for addr in others.iter().copied().chain([first]) {
-        let sender = sender.clone();
-        // The send fails if another address has won.
-        std::thread::spawn(move || drop(sender.send(connect(addr))));
-    }
-    drop(sender);
-    let mut last = (first, Err(std::io::ErrorKind::NotConnected.into()));
-    for attempt in attempts {
-        last = attempt;
-        if last.1.is_ok() {
-            break;
-        }
-    }
-    last
-}
-
-fn parse(answer: &[u8]) -> Result<HttpResponse, &'static str> {
-    let split = answer
-        .windows(4)
-        .position(|w| w == b"\r\n\r\n")
-        .ok_or("there is no end of headers")?;
-    let head = std::str::from_utf8(&answer[..split]).map_err(|_| "the headers are not text")?;
-    let mut lines = head.split("\r\n");
-    let status_line = lines.next().unwrap_or_default();
-    if !status_line.starts_with("HTTP/1.") {
-        return Err("there is no status line");
-    }
-    let status = status_line
-        .split(' ')
-        .nth(1)
-        .and_then(|s| s.parse().ok())
-        .ok_or("the status is not a number")?;
-    let body = &answer[split + 4..];
-    let declared = lines
-        .filter_map(|line| line.split_once(':'))
-        .find(|(name, _)| name.eq_ignore_ascii_case("content-length"))
-        .and_then(|(_, value)| value.trim().parse::<usize>().ok());
-    if declared.is_some_and(|length| length != body.len()) {
-        return Err("the body is not as long as declared");
-    }
-    let body = String::from_utf8(body.to_vec()).map_err(|_| "the body is not text")?;
+async fn exchange(
+    addr: SocketAddr,
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    request: Request<Empty<Bytes>>,
+) -> Result<HttpResponse, HttpError> {
+    let not_http = |why| HttpError::NotHttp { addr, why };
+    let no_head = |_| not_http("there is no status line with whole headers");
+    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
+    let (mut sender, connection) = handshake.await.map_err(no_head)?;
+    tokio::spawn(connection);
+    let response = sender.send_request(request).await.map_err(no_head)?;
+    let status = response.status().as_u16();
+    let body = Limited::new(response.into_body(), MAX_ANSWER_BYTES)
+        .collect()
+        .await;
+    let body = body.map_err(|_| not_http("the body is too long, or cut short"))?;
+    let body =
+        String::from_utf8(body.to_bytes().into()).map_err(|_| not_http("the body is not text"))?;
     Ok(HttpResponse { status, body })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead, Write};
+
     use super::*;
 
-    #[test]
-    fn a_name_is_reached_at_whichever_of_its_addresses_listens() {
+    /// Asks a name whose first address is closed, and whose second sends `answer`.
+    fn get_answer(answer: &'static [u8]) -> Result<HttpResponse, HttpError> {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let open = listener.local_addr().unwrap();
+        std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            let lines = io::BufReader::new(&stream).lines();
+            lines
+                .map(Result::unwrap)
+                .take_while(|line| !line.is_empty())
+                .for_each(drop);
+            stream.write_all(answer).unwrap();
+        });
         // No socket can listen on port 0.
-        let closed = SocketAddr::new(open.ip(), 0);
-        for (first, other) in [(closed, open), (open, closed)] {
-            let (addr, connected) = connect_to_any(first, &[other], Duration::from_secs(60));
-            assert_eq!(addr, open);
-            connected.unwrap();
-        }
+        let addrs = [SocketAddr::new(open.ip(), 0), open];
+        AdminClient::default().get_from_any("name:1", &addrs, "/", Duration::from_secs(60))
     }
 
     #[test]
-    fn answers_are_parsed_and_cut_ones_refused() {
+    fn a_name_is_reached_where_it_listens_and_a_cut_answer_is_refused() {
         let good = b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 3\r\n\r\nno\n";
-        let parsed = parse(good).unwrap();
-        assert_eq!((parsed.status, parsed.body.as_str()), (503, "no\n"));
-        assert!(parse(&good[..good.len() - 1]).is_err());
-        assert!(parse(b"SSH-2.0-x\r\n\r\n").is_err());
-        assert!(parse(b"HTTP/1.1 200 OK\r\n").is_err());
+        let answer = get_answer(good).unwrap();
+        assert_eq!((answer.status, answer.body.as_str()), (503, "no\n"));
+        for bad in [
+            &good[..good.len() - 1],
+            b"SSH-2.0-x\r\n\r\n",
+            b"HTTP/1.1 200 OK\r\n",
+        ] {
+            assert!(matches!(get_answer(bad), Err(HttpError::NotHttp { .. })));
+        }
     }
 
     #[test]

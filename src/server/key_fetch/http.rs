@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use felix_uring_catalog::auth::key_ring::FETCH_TIMEOUT;
 use felix_uring_catalog::trust::KeyUrl;
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use felix_uring_protocol::text::without_byte_order_mark;
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::header::{ACCEPT, USER_AGENT};
 use hyper::{Request, StatusCode, Uri};
@@ -23,7 +23,9 @@ use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use hyper_util::rt::TokioExecutor;
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
+
+use crate::race::first_success;
 
 pub(super) const MAX_BODY_BYTES: usize = 256 << 10;
 /// How long an address is tried alone before the next one is tried too.
@@ -76,7 +78,10 @@ impl Http {
         let answer = async {
             let addresses = self.in_time(first_hop(&url, proxy.as_ref())).await?;
             let attempt = |address| self.in_time(self.get_at(address, &url.uri, proxy.as_ref()));
-            first_success(&addresses, attempt).await
+            // hyper would race only the TCP handshakes, which a load balancer without a working server still completes.
+            let head_start = HEAD_START.min(ALL_TRIED_WITHIN / addresses.len() as u32);
+            let raced = first_success(addresses.into_iter().map(attempt), head_start).await;
+            raced.map_err(|errors| Vec::from_iter(BTreeSet::from_iter(errors)).join("; "))
         };
         answer.await.map_err(|why| match &proxy {
             Some(proxy) => format!(
@@ -179,30 +184,6 @@ async fn first_hop(url: &KeyUrl, proxy: Option<&Intercept>) -> AnyResult<Vec<Soc
     Ok(addresses)
 }
 
-/// Tries the next address when one fails or is slow, and gives up on none. hyper would only do so for the TCP
-/// handshake, which a load balancer without a working server still completes.
-async fn first_success<T, F>(
-    addresses: &[SocketAddr],
-    attempt: impl Fn(SocketAddr) -> F,
-) -> Result<T, String>
-where
-    F: Future<Output = Result<T, String>>,
-{
-    let head_start = HEAD_START.min(ALL_TRIED_WITHIN / addresses.len().max(1) as u32);
-    let mut untried = addresses.iter().copied();
-    let mut running = FuturesUnordered::new();
-    let mut errors = BTreeSet::new();
-    loop {
-        running.extend(untried.next().map(&attempt));
-        match timeout(head_start, running.next()).await {
-            Ok(Some(Ok(answer))) => return Ok(answer),
-            Ok(Some(Err(error))) => _ = errors.insert(error),
-            Ok(None) => return Err(Vec::from_iter(errors).join("; ")),
-            Err(_still_running) => {}
-        }
-    }
-}
-
 async fn get_json(
     connector: impl Connect + Clone + Send + Sync + 'static,
     uri: &Uri,
@@ -220,7 +201,7 @@ async fn get_json(
     }
     let body = Limited::new(response.into_body(), MAX_BODY_BYTES);
     let body = body.collect().await?.to_bytes();
-    let json = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body);
+    let json = without_byte_order_mark(&body[..]);
     serde_json::from_slice(json).map_err(|error| format!("the answer is not JSON: {error}").into())
 }
 
@@ -233,26 +214,6 @@ fn with_causes(error: &(dyn Error + 'static)) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test]
-    async fn silent_and_failing_addresses_do_not_hide_a_working_one() {
-        let attempt = |address: SocketAddr| async move {
-            match address.port() {
-                0 => std::future::pending().await,
-                200 => Ok(()),
-                status => Err(status.to_string()),
-            }
-        };
-        let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        let one_works = [0, 503, 0, 200].map(address);
-        let answer = timeout(Duration::from_secs(60), first_success(&one_works, attempt));
-        assert_eq!(answer.await, Ok(Ok(())));
-        let all_fail = [503, 403, 503].map(address);
-        assert_eq!(
-            first_success(&all_fail, attempt).await,
-            Err("403; 503".into())
-        );
-    }
 
     #[test]
     fn a_proxy_that_cannot_be_parsed_is_not_passed_over() {

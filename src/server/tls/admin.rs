@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use felix_uring_protocol::text::without_byte_order_mark;
 use ring::digest::{SHA256, digest};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore};
@@ -40,7 +41,9 @@ pub fn client_config(ca_file: &Path) -> Result<Arc<ClientConfig>, String> {
 pub fn read_tokens(path: &Path) -> Result<Vec<String>, String> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| format!("{} cannot be read: {error}", path.display()))?;
-    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+    let lines = without_byte_order_mark(text.as_str())
+        .lines()
+        .map(str::trim);
     // Not `//`, with which a token in base64 can begin.
     let lines = lines.filter(|it| !it.is_empty() && !it.starts_with(['#', ';']));
     let tokens: Vec<String> = lines.map(Into::into).collect();
