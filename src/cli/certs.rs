@@ -6,11 +6,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use felix_uring_protocol::ids::NodeId;
-use felix_uring_server::admin::health::items;
 use felix_uring_server::local_cluster::{Authority, PkiError, open_or_create_signing_key};
 use serde_json::json;
 
 use super::exit::{CommandError, Exit, output_error};
+use crate::status::items;
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \

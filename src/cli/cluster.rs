@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use felix_uring_protocol::units::time_flag;
-use felix_uring_server::admin::health::items;
 use felix_uring_server::local_cluster::{
     BrokerProgram, CACHE, Cluster, ClusterError, ClusterSpec, EtcdSpec, NAMESPACE, NodeExit,
     PkiError, STREAM, ShardedSpec, TENANT, data_permissions,
@@ -18,6 +17,7 @@ use serde_json::Value;
 
 use super::exit::{CommandError, Exit, output_error};
 use super::status::fill;
+use crate::status::items;
 
 /// How often signals and brokers are looked at.
 const WATCH_STEP: Duration = Duration::from_millis(50);

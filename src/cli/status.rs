@@ -8,17 +8,18 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use felix_uring_protocol::units::{parse_duration, time_flag};
-use felix_uring_server::admin::health::{items, problems};
-use felix_uring_server::admin::{AdminClient, HttpError, HttpResponse};
+use felix_uring_server::admin::health::problems;
+use felix_uring_server::admin::{AdminClient, BrokerStatus, HttpError, HttpResponse};
 use felix_uring_server::config::AdminArgs;
 use felix_uring_server::logging::one_line;
 use felix_uring_server::tls::served::{ClientTrust, ServedCertificate};
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
 
 use super::client_trust::{FITS_NONE, RENEWAL_PATIENCE, TrustArgs};
 use super::exit::{CommandError, Exit, output_error};
 use page::{caught_up_text, lag_text, ready_text, status_text};
-pub(super) use page::{fill, table};
+pub(super) use page::{fill, items, shard_name, table};
 
 const RETRY_PERIOD: Duration = Duration::from_millis(200);
 /// What `--lag` allows the cores beyond `--timeout-ms`: they answer once a second.
@@ -81,8 +82,9 @@ pub(super) struct StatusArgs {
 
 /// What one broker has answered.
 enum Answer {
-    /// Its `/status`, whose `problems` grow when it is compared with the other brokers.
-    Status(Value),
+    /// Its `/status`, whose `problems` grow when it is compared with the other brokers. The JSON is printed as it
+    /// came, with any fields of a later release.
+    Status(Box<BrokerStatus>, Map<String, Value>),
     /// The line for `--ready`, `--caught-up` or `--lag`, and whether the broker has passed.
     Line(String, bool),
 }
@@ -90,15 +92,18 @@ enum Answer {
 impl Answer {
     fn has_passed(&self) -> bool {
         match self {
-            Self::Status(status) => items(&status["problems"]).is_empty(),
+            Self::Status(status, _) => status.problems.is_empty(),
             Self::Line(_, has_passed) => *has_passed,
         }
     }
 
     fn into_text(self, as_json: bool) -> String {
         match self {
-            Self::Status(status) if as_json => status.to_string(),
-            Self::Status(status) => status_text(&status),
+            Self::Status(status, mut json) if as_json => {
+                json.insert("problems".to_owned(), status.problems.into());
+                Value::Object(json).to_string()
+            }
+            Self::Status(status, _) => status_text(&status),
             Self::Line(line, _) => line,
         }
     }
@@ -206,7 +211,7 @@ fn add_refused_certificates(
     trust: &ClientTrust,
 ) -> Vec<ServedCertificate> {
     let mut statuses = Vec::from_iter(answers.iter_mut().filter_map(|answer| match answer {
-        Ok(Answer::Status(status)) => Some(status),
+        Ok(Answer::Status(status, _)) => Some(status),
         _ => None,
     }));
     let served = statuses
@@ -214,9 +219,9 @@ fn add_refused_certificates(
         .filter_map(|status| ServedCertificate::from_status(status));
     let served = Vec::from_iter(served);
     for (node, message) in trust.refusals(&served, super::now_s()) {
-        let status = statuses.iter_mut().find(|status| status["node_id"] == node);
-        if let Some(problems) = status.and_then(|status| status["problems"].as_array_mut()) {
-            problems.push(message.into());
+        let status = statuses.iter_mut().find(|status| status.node_id == node);
+        if let Some(status) = status {
+            status.problems.push(message);
         }
     }
     served
@@ -276,20 +281,20 @@ fn one(args: &StatusArgs, port: &Port, allows_lag: bool) -> Result<Answer, Comma
         ));
     }
     let answer = port.get("/status")?;
-    let mut value = serde_json::from_str(&answer.body)
-        .map(Value::Object)
-        .map_err(|_| {
-            unreachable(HttpError::NotHttp {
-                addr,
-                why: "/status is not JSON: is this a broker's admin address?",
-            })
-        })?;
-    value["problems"] = if allows_lag {
-        json!(problems(&without_lag(&value)))
-    } else {
-        json!(problems(&value))
+    let no_status = |_| {
+        unreachable(HttpError::NotHttp {
+            addr,
+            why: "/status is not JSON: is this a broker's admin address?",
+        })
     };
-    Ok(Answer::Status(value))
+    let json: Map<String, Value> = serde_json::from_str(&answer.body).map_err(no_status)?;
+    let mut status = BrokerStatus::deserialize(&json).map_err(no_status)?;
+    status.problems = if allows_lag {
+        problems(&without_lag(&status))
+    } else {
+        problems(&status)
+    };
+    Ok(Answer::Status(Box::new(status), json))
 }
 
 fn ask_caught_up(port: &Port, as_json: bool) -> Result<Answer, CommandError> {
@@ -298,7 +303,7 @@ fn ask_caught_up(port: &Port, as_json: bool) -> Result<Answer, CommandError> {
     let value: Value = serde_json::from_str(&answer.body).map_err(|_| {
         unreachable(HttpError::NotHttp {
             addr,
-            why: "/caught-up is not JSON: is this an older release? Use --check for those",
+            why: "/caught-up is not JSON: is this a broker's admin address?",
         })
     })?;
     let line = if as_json {
@@ -310,12 +315,11 @@ fn ask_caught_up(port: &Port, as_json: bool) -> Result<Answer, CommandError> {
 }
 
 /// The status that the broker would have if the followers that only lag had caught up.
-fn without_lag(status: &Value) -> Value {
+fn without_lag(status: &BrokerStatus) -> BrokerStatus {
     let mut status = status.clone();
-    let gauge = |key: &str| status["metrics"][key].as_u64().unwrap_or(0);
-    let others = gauge("shards_under_replicated").saturating_sub(gauge("shards_lagging"));
-    if let Some(gauge) = status.pointer_mut("/metrics/shards_under_replicated") {
-        *gauge = others.into();
+    let lagging = status.metric("shards_lagging");
+    if let Some(gauge) = status.metrics.get_mut("shards_under_replicated") {
+        *gauge = gauge.saturating_sub(lagging);
     }
     status
 }
@@ -336,7 +340,7 @@ fn fetch_lag(port: &Port) -> Result<Value, CommandError> {
             Err(_) => {
                 return Err(unreachable(HttpError::NotHttp {
                     addr,
-                    why: "/lag is not JSON: is this an older release?",
+                    why: "/lag is not JSON: is this a broker's admin address?",
                 }));
             }
         }
@@ -378,7 +382,8 @@ mod tests {
             let metrics = json!({
                 "shards_without_quorum": 0, "shards_under_replicated": 5, "shards_lagging": lagging,
             });
-            let status = json!({ "state": "ready", "metrics": metrics });
+            let status =
+                BrokerStatus::deserialize(json!({ "state": "ready", "metrics": metrics })).unwrap();
             [
                 problems(&status).len(),
                 problems(&without_lag(&status)).len(),

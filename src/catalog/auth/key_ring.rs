@@ -40,8 +40,7 @@ pub struct Fetched {
 }
 
 /// A source whose tokens are refused, or will be.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyTrouble {
     pub url: String,
     /// For how many more seconds its keys serve; 0 if there is no usable key.

@@ -4,7 +4,8 @@
 
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 
 use super::removal::Fence;
 use super::shard::{Replica, ShardState, min_in_sync};
@@ -32,10 +33,10 @@ pub const CAUSES: [&str; 16] = [
 ];
 
 /// One problem, and what to do about it.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Attention {
     pub shard: Option<String>,
-    pub cause: &'static str,
+    pub cause: Cow<'static, str>,
     pub last_leader: Option<NodeId>,
     pub in_sync: Vec<NodeId>,
     pub detail: String,
@@ -45,7 +46,7 @@ pub struct Attention {
 impl Attention {
     pub fn new(cause: &'static str, detail: String, remedy: &str) -> Self {
         Self {
-            cause,
+            cause: cause.into(),
             detail,
             remedy: remedy.to_owned(),
             ..Self::default()

@@ -14,7 +14,7 @@ use felix_uring_catalog::etcd::view::View;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_server::admin::AdminClient;
-use felix_uring_server::admin::health::items;
+use felix_uring_server::admin::BrokerStatus;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -160,12 +160,12 @@ impl Admins {
     }
 
     /// `/status` of each broker of the cluster that answers promptly, and the error of each address that does not.
-    pub(super) fn statuses(&self, view: &View) -> (Vec<Value>, Vec<String>) {
+    pub(super) fn statuses(&self, view: &View) -> (Vec<BrokerStatus>, Vec<String>) {
         self.statuses_within(view, TIMEOUT / 5)
     }
 
     /// The same answers, with a longer wait if no broker is prompt.
-    pub(super) fn patient_statuses(&self, view: &View) -> Vec<Value> {
+    pub(super) fn patient_statuses(&self, view: &View) -> Vec<BrokerStatus> {
         let (prompt, _) = self.statuses(view);
         if prompt.is_empty() {
             return self.statuses_within(view, TIMEOUT).0;
@@ -173,19 +173,16 @@ impl Admins {
         prompt
     }
 
-    fn statuses_within(&self, view: &View, timeout: Duration) -> (Vec<Value>, Vec<String>) {
+    fn statuses_within(&self, view: &View, timeout: Duration) -> (Vec<BrokerStatus>, Vec<String>) {
         let known = view.nodes.values().filter_map(|node| node.admin.as_ref());
         let answers = in_parallel(known.chain(&self.admin), |address| {
-            let answer = ask::<Value>(address, "/status", timeout);
+            let answer = ask::<BrokerStatus>(address, "/status", timeout);
             Some((address.clone(), answer.map_err(|it| it.to_string())))
         });
         let (mut statuses, mut errors) = (BTreeMap::new(), Vec::new());
         for (address, answer) in answers {
-            let id_of = |status: &Value| {
-                view.nodes
-                    .keys()
-                    .find(|id| status["node_id"] == id.as_str())
-            };
+            let id_of =
+                |status: &BrokerStatus| view.nodes.keys().find(|id| status.node_id == id.as_str());
             match answer.map(|status| (id_of(&status), status)) {
                 Ok((Some(id), status)) => drop(statuses.insert(id, status)),
                 Ok((None, _)) => errors.push(format!("{address}: not a broker of this cluster")),
@@ -278,35 +275,39 @@ pub(super) fn in_parallel<'a, T: Send>(
 }
 
 /// `/status` of those of the brokers that answer promptly. The operator's host may not reach their admin ports.
-pub(super) fn statuses<'a>(view: &View, nodes: impl Iterator<Item = &'a NodeId>) -> Vec<Value> {
+pub(super) fn statuses<'a>(
+    view: &View,
+    nodes: impl Iterator<Item = &'a NodeId>,
+) -> Vec<BrokerStatus> {
     let nodes: BTreeSet<_> = nodes.collect();
     let admins = nodes
         .iter()
         .filter_map(|id| view.nodes.get(*id)?.admin.as_ref());
     let mut all = in_parallel(admins, |admin| {
-        ask::<Value>(admin, "/status", TIMEOUT / 5).ok()
+        ask::<BrokerStatus>(admin, "/status", TIMEOUT / 5).ok()
     });
     // From here, an address may lead to another broker.
-    all.retain(|status| nodes.iter().any(|id| status["node_id"] == id.as_str()));
+    all.retain(|status| nodes.iter().any(|id| status.node_id == id.as_str()));
     all
 }
 
 /// Whether a broker has stopped following this catalog. etcd cannot tell: restored registrations look alive at first,
 /// and then like those of dead brokers.
-pub(super) fn has_gone_back(statuses: &[Value]) -> bool {
+pub(super) fn has_gone_back(statuses: &[BrokerStatus]) -> bool {
     let trouble = Trouble::WentBack.to_string();
     statuses
         .iter()
-        .any(|it| it["catalog"]["trouble"] == trouble)
+        .any(|status| status.etcd_trouble() == Some(&trouble))
 }
 
 /// The registered brokers that still send clients away. One that had lost both etcd and its peers does so for a moment
 /// after it has them back.
 pub(super) fn cut_off(view: &View) -> usize {
-    let is_cut_off = |status: &&Value| {
-        items(&status["reasons"])
+    let is_cut_off = |status: &&BrokerStatus| {
+        status
+            .reasons
             .iter()
-            .any(|reason| text(reason).contains("cut off"))
+            .any(|reason| reason.contains("cut off"))
     };
     statuses(view, view.live.keys())
         .iter()
@@ -316,13 +317,9 @@ pub(super) fn cut_off(view: &View) -> usize {
 
 /// The registered brokers that answer and do not serve that revision of the catalog yet.
 pub(super) fn behind(view: &View, revision: Revision) -> usize {
-    let is_behind = |status: &&Value| {
-        let catalog = &status["catalog"];
-        // An older release tells only what it has read.
-        let served = catalog
-            .get("served_revision")
-            .unwrap_or(&catalog["revision"]);
-        status["state"] != "draining" && served.as_u64().is_some_and(|it| it < revision)
+    let is_behind = |status: &&BrokerStatus| {
+        let served = status.etcd().map(|etcd| etcd.member.served_revision);
+        status.state != "draining" && served.is_some_and(|served| served < revision)
     };
     statuses(view, view.live.keys())
         .iter()

@@ -12,11 +12,11 @@ use felix_uring_catalog::etcd::health::Attention;
 use felix_uring_catalog::etcd::view::View;
 use felix_uring_client::any_local;
 use felix_uring_protocol::ids::NodeId;
+use felix_uring_server::admin::BrokerStatus;
 use felix_uring_server::tls::served::{ClientTrust, ServedCertificate, unverified_client_config};
 use futures_util::future::select_ok;
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::pki_types::CertificateDer;
-use serde_json::Value;
 use tokio::time::timeout;
 
 use super::brokers::in_parallel;
@@ -30,11 +30,14 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(20);
 type Chain = Vec<CertificateDer<'static>>;
 
 /// The registered brokers' certificates, and the problems of their ports. `statuses` are those that could be had.
-pub(super) fn examine(view: &View, statuses: &[Value]) -> (Vec<ServedCertificate>, Vec<Attention>) {
+pub(super) fn examine(
+    view: &View,
+    statuses: &[BrokerStatus],
+) -> (Vec<ServedCertificate>, Vec<Attention>) {
     let (mut served, mut problems) = visit(view, |_| true);
     for certificate in &mut served {
         let node = certificate.node();
-        if let Some(status) = statuses.iter().find(|status| status["node_id"] == node) {
+        if let Some(status) = statuses.iter().find(|status| status.node_id == node) {
             certificate.learn_from(status);
         }
     }

@@ -11,11 +11,11 @@ use felix_uring_catalog::guard::Limits;
 use felix_uring_engine::shared::backlog::BacklogQuestion;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardKind;
-use felix_uring_server::admin::health::items;
 use serde_json::Value;
 
 use super::backlog::{self, Backlogs};
 use super::brokers::{Admins, Logs, NEXT_LISTING, text};
+use crate::status::items;
 
 /// How far this host's clock may be ahead of the brokers' and still be used. Tokens have the same leeway.
 const CLOCK_LEEWAY: Duration = Duration::from_secs(60);
@@ -87,11 +87,11 @@ impl<'a> Effects<'a> {
     pub(super) fn default_retention(&self, view: &View) -> Limits {
         *self.defaults.get_or_init(|| {
             let statuses = self.admins.patient_statuses(view);
-            let longest = |key: &str| {
+            let longest = |limit: fn(Limits) -> Option<u64>| {
                 let limits = Vec::from_iter(
                     statuses
                         .iter()
-                        .filter_map(|status| status["default_retention"][key].as_u64()),
+                        .filter_map(|status| limit(status.default_retention?)),
                 );
                 if limits.contains(&0) {
                     return Some(0);
@@ -100,8 +100,8 @@ impl<'a> Effects<'a> {
                 limits.into_iter().max().filter(|_| is_complete)
             };
             Limits {
-                bytes: longest("bytes"),
-                age_s: longest("age_s"),
+                bytes: longest(|limits| limits.bytes),
+                age_s: longest(|limits| limits.age_s),
             }
         })
     }
@@ -111,11 +111,7 @@ impl<'a> Effects<'a> {
         *self.clock.get_or_init(|| {
             let asked_at = Instant::now();
             let statuses = self.admins.patient_statuses(view);
-            let mut times_ms = Vec::from_iter(
-                statuses
-                    .iter()
-                    .filter_map(|status| status["time_ms"].as_u64()),
-            );
+            let mut times_ms = Vec::from_iter(statuses.iter().filter_map(|status| status.time_ms));
             times_ms.sort_unstable();
             let Some(median_ms) = times_ms.get(times_ms.len() / 2) else {
                 return Clock::Local;

@@ -15,7 +15,7 @@ use felix_uring_catalog::{Catalog, CatalogFile};
 use felix_uring_machines::backup::CatalogDigests;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::NodeId;
-use felix_uring_server::admin::health::items;
+use felix_uring_server::admin::{BrokerStatus, ReplicationSnapshot};
 use serde_json::{Value, json};
 
 use super::Result;
@@ -25,19 +25,20 @@ use super::nesting::refuse_nested;
 use super::restore::refuse_restoring;
 use super::session::{Consent, Plan, Store, cluster_of, expect_state, refuse_any, set_state};
 use crate::exit::{CommandError, Exit};
-use crate::status::fill;
+use crate::status::shard_name;
 
-fn status_of<'a>(all: &'a [Value], node: &NodeId) -> std::result::Result<&'a Value, String> {
-    let found = all.iter().find(|status| status["node_id"] == node.as_str());
+fn status_of<'a>(
+    all: &'a [BrokerStatus],
+    node: &NodeId,
+) -> std::result::Result<&'a BrokerStatus, String> {
+    let found = all.iter().find(|status| status.node_id == node.as_str());
     found.ok_or_else(|| {
         format!("{node} does not answer; start it, or give its address with --admin")
     })
 }
 
-fn replication(status: &Value) -> impl Iterator<Item = &Value> {
-    items(&status["cores"])
-        .iter()
-        .map(|core| &core["replication"])
+fn replication(status: &BrokerStatus) -> impl Iterator<Item = &ReplicationSnapshot> {
+    status.reports().map(|core| &core.snapshot.replication)
 }
 
 /// A failure leaves the previous backup whole.
@@ -166,29 +167,32 @@ fn other_policies(catalog: &Catalog, answers: &[Value]) -> Vec<String> {
     faults
 }
 
-/// Where the brokers' status contradicts the file. It uses only fields that every release has.
-fn differences(catalog: &Catalog, statuses: &[Value]) -> Vec<String> {
+/// Where the brokers' status contradicts the file.
+fn differences(catalog: &Catalog, statuses: &[BrokerStatus]) -> Vec<String> {
     let check = |node: &NodeId| {
         let status = status_of(statuses, node)?;
-        let expected = json!(felix_uring_server::lifecycle::catalog_snapshot(
-            catalog, node, 0
-        ));
-        let fields = [
-            "max_generation",
-            "nodes",
-            "streams",
-            "caches",
-            "shards_led",
-            "error",
-        ];
-        if let Some(field) = fields
-            .iter()
-            .find(|field| status["catalog"][field] != expected[field])
-        {
-            return Err(format!(
-                "{node} runs with another catalog: its {field} is {}",
-                status["catalog"][field]
-            ));
+        let expected = felix_uring_server::lifecycle::catalog_snapshot(catalog, node, 0);
+        let found = status.catalog_in_use().cloned().unwrap_or_default();
+        let other = |field: &str, value: Value| {
+            format!("{node} runs with another catalog: its {field} is {value}")
+        };
+        for (field, found, expected) in [
+            (
+                "max_generation",
+                found.max_generation,
+                expected.max_generation,
+            ),
+            ("nodes", found.nodes, expected.nodes),
+            ("streams", found.streams, expected.streams),
+            ("caches", found.caches, expected.caches),
+            ("shards_led", found.shards_led, expected.shards_led),
+        ] {
+            if found != expected {
+                return Err(other(field, found.into()));
+            }
+        }
+        if let Some(error) = found.error {
+            return Err(other("error", error.into()));
         }
         let mut led = std::collections::BTreeMap::new();
         for spec in catalog.sharded() {
@@ -199,22 +203,20 @@ fn differences(catalog: &Catalog, statuses: &[Value]) -> Vec<String> {
                 own.map(|(shard, it)| (format!("{:#}", spec.shard_id(shard)), it.generation.0)),
             );
         }
-        let mut listed = items(&status["cores"])
-            .iter()
-            .flat_map(|core| items(&core["shards"]))
-            .filter(|it| it["role"] == "leader");
-        if let Some(other) =
-            listed.find(|it| led.get(text(&it["shard"])).copied() != it["generation"].as_u64())
-        {
+        let mut listed = status
+            .reports()
+            .flat_map(|core| &core.snapshot.shards)
+            .filter(|shard| shard.role == "leader");
+        if let Some(other) = listed.find(|shard| led.get(&shard.shard) != Some(&shard.generation)) {
             return Err(format!(
                 "{node} leads {} at generation {}, which the file does not say",
-                fill(other, "<shard>"),
-                other["generation"]
+                shard_name(&other.shard),
+                other.generation
             ));
         }
-        let is_open = status["state"] == "ready"
-            && items(&status["failures"]).is_empty()
-            && replication(status).all(|it| it["shards_led"] == it["shards_open"]);
+        let is_open = status.is_ready()
+            && status.failures.is_empty()
+            && replication(status).all(|core| core.shards_led == core.shards_open);
         is_open
             .then_some(())
             .ok_or_else(|| format!("{node} has shards that are not open; see `felix-uring status`"))
@@ -324,9 +326,17 @@ impl Export {
                 Err(fault) => faults.push(fault),
                 Ok(status) => {
                     let behind = replication(status).flat_map(|core| {
-                        items(&core["behind"]).iter().chain(items(&core["halted"]))
+                        let halted = core.halted.iter().map(|log| (&log.shard, &log.node));
+                        core.behind
+                            .iter()
+                            .map(|log| (&log.shard, &log.node))
+                            .chain(halted)
                     });
-                    faults.extend(behind.map(|it| fill(it, "<shard> is behind on <node>")));
+                    faults.extend(
+                        behind.map(|(shard, node)| {
+                            format!("{} is behind on {node}", shard_name(shard))
+                        }),
+                    );
                 }
             }
         }

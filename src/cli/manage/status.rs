@@ -8,12 +8,14 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use felix_uring_catalog::etcd::health::Attention;
 use felix_uring_catalog::etcd::member::Trouble;
+use felix_uring_catalog::etcd::planner::HeldBack;
 use felix_uring_catalog::etcd::shard::ShardState;
 use felix_uring_catalog::etcd::store::StoreError;
 use felix_uring_catalog::etcd::values::{Intent, Node};
 use felix_uring_catalog::etcd::view::View;
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use felix_uring_server::admin::health::{items, own_problems};
+use felix_uring_server::admin::BrokerStatus;
+use felix_uring_server::admin::health::own_problems;
 use felix_uring_server::tls::served::{ClientTrust, ServedCertificate};
 use serde_json::{Value, json};
 
@@ -58,7 +60,7 @@ pub(crate) struct Status {
 struct Findings {
     attention: Vec<Attention>,
     /// `/status` of the brokers that have answered.
-    statuses: Vec<Value>,
+    statuses: Vec<BrokerStatus>,
     /// The clients' settings that this command was given fit no broker.
     is_wait_futile: bool,
 }
@@ -67,7 +69,7 @@ struct Findings {
 const REPORTS_CLEAR_S: u64 = 3;
 
 /// What the catalog shows, and what the brokers say of themselves.
-fn attention(view: &View, statuses: &[Value]) -> Vec<Attention> {
+fn attention(view: &View, statuses: &[BrokerStatus]) -> Vec<Attention> {
     let mut all = view.attention();
     if has_gone_back(statuses) {
         all.insert(0, Attention::told("went_back", &Trouble::WentBack));
@@ -77,7 +79,7 @@ fn attention(view: &View, statuses: &[Value]) -> Vec<Attention> {
         let found = |problem| {
             Attention::new(
                 "broker_problem",
-                format!("{}: {problem}", text(&status["node_id"])),
+                format!("{}: {problem}", status.node_id),
                 remedy,
             )
         };
@@ -86,11 +88,9 @@ fn attention(view: &View, statuses: &[Value]) -> Vec<Attention> {
     all
 }
 
-fn broker(view: &View, id: &NodeId, node: &Node, statuses: &[Value]) -> Value {
-    let status = statuses
-        .iter()
-        .find(|status| status["node_id"] == id.as_str());
-    let cores = status.map(|status| items(&status["cores"]).len() as u64);
+fn broker(view: &View, id: &NodeId, node: &Node, statuses: &[BrokerStatus]) -> Value {
+    let status = statuses.iter().find(|status| status.node_id == id.as_str());
+    let cores = status.map(|status| status.cores.len() as u64);
     let live = view.live.get(id);
     let state = match (live, node.intent) {
         (None, _) if !view.is_running() => "unregistered",
@@ -108,9 +108,9 @@ fn broker(view: &View, id: &NodeId, node: &Node, statuses: &[Value]) -> Value {
         "holds": count(view, |it| it.holders().any(|node| node == id)),
         "used_percent": live.map(|live| live.disks.used_percent),
         "uptime_s": live.map(|live| crate::now_s().saturating_sub(live.started_s)),
-        "version": status.map(|status| &status["version"]),
+        "version": status.map(|status| &status.version),
         "cores": cores.or(node.cores.map(u64::from)),
-        "restart_for_cores": status.map(|status| &status["restart_for_cores"]),
+        "restart_for_cores": status.map(|status| status.restart_for_cores),
     })
 }
 
@@ -127,14 +127,15 @@ fn describe_owed_restarts(brokers: &[Value]) -> Option<String> {
 }
 
 /// A line for an entry of the planner's `held_back`.
-fn describe_held_back(broker: &Value) -> String {
-    let time_left = broker["left_s"].as_u64();
-    let time_left = time_left.map(|seconds| format!(", for up to {seconds} s more"));
+fn describe_held_back(broker: &HeldBack) -> String {
+    let time_left = broker
+        .left_s
+        .map(|seconds| format!(", for up to {seconds} s more"));
     format!(
         "{} is held back from leading {} of its shards because it {}{}",
-        text(&broker["node"]),
-        broker["shards"],
-        text(&broker["reason"]),
+        broker.node,
+        broker.shards,
+        broker.reason,
         time_left.unwrap_or_default()
     )
 }
@@ -185,7 +186,7 @@ impl Status {
         };
         unreached.extend(client_ports::refusals(&served, trust));
         let is_unasked = |id: &&NodeId| {
-            !self.skip_admin_ports && !statuses.iter().any(|it| it["node_id"] == id.as_str())
+            !self.skip_admin_ports && !statuses.iter().any(|it| it.node_id == id.as_str())
         };
         let unasked = names(view.live.keys().filter(is_unasked));
         if statuses.is_empty() && !self.skip_admin_ports {
@@ -283,7 +284,8 @@ impl Status {
         let planner = view.planner().map(|holder| &holder.node);
         let held_back = statuses
             .iter()
-            .flat_map(|it| items(&it["catalog"]["held_back"]));
+            .filter_map(BrokerStatus::etcd)
+            .flat_map(|etcd| &etcd.held_back);
         let held_back = Vec::from_iter(held_back);
         let waits = view.waits();
         let json = json!({

@@ -3,13 +3,20 @@
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
+use felix_uring_engine::shared::lag::FollowerState;
+use felix_uring_engine::shared::status::OfCore;
 use felix_uring_protocol::ids::Name;
-use felix_uring_server::admin::health::items;
+use felix_uring_server::admin::BrokerStatus;
 use felix_uring_server::logging::one_line;
 use serde_json::Value;
 
 /// Followers named on the page; `--lag` has all.
 const MAX_FOLLOWERS: usize = 10;
+
+/// The items of a JSON array; none for any other value.
+pub(crate) fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
 
 fn joined(list: &Value) -> String {
     let lines = Vec::from_iter(items(list).iter().filter_map(Value::as_str));
@@ -45,19 +52,22 @@ fn text(value: &Value) -> String {
     }
 }
 
-/// A field as text, with a shard spelt as commands take it.
-fn field(object: &Value, key: &str) -> String {
-    let shard = object[key].as_str().filter(|_| key == "shard");
-    shard
-        .and_then(Name::parse_shard)
-        .map_or_else(|| text(&object[key]), |it| it.to_string())
+/// A shard as commands take it.
+pub(crate) fn shard_name(reported: &str) -> String {
+    Name::parse_shard(reported).map_or_else(|| one_line(reported).into_owned(), |id| id.to_string())
 }
 
-fn mebibytes(value: &Value) -> String {
-    format!(
-        "{:.1} MiB",
-        value.as_f64().unwrap_or(0.0) / f64::from(1 << 20)
-    )
+fn field(object: &Value, key: &str) -> String {
+    let shard = object[key].as_str().filter(|_| key == "shard");
+    shard.map_or_else(|| text(&object[key]), shard_name)
+}
+
+fn mebibytes(bytes: u64) -> String {
+    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
+}
+
+fn or_dash(number: Option<u64>) -> String {
+    text(&number.into())
 }
 
 /// The template with each `<key>` replaced by that field of the object.
@@ -70,91 +80,146 @@ pub(crate) fn fill(object: &Value, template: &str) -> String {
 }
 
 /// A page a person can read; scripts use `--json`.
-pub(super) fn status_text(status: &Value) -> String {
+pub(super) fn status_text(status: &BrokerStatus) -> String {
     let mut page = String::new();
     // Writing to a String cannot fail.
     let mut line = |name: &str, value: String| {
         let _ = writeln!(page, "{name:<12}{}", one_line(&value));
     };
-    let list = |key: &str| items(&status[key]).iter();
-    let (process, storage, catalog) = (&status["process"], &status["storage"], &status["catalog"]);
-
-    let uptime = status["uptime_s"].as_f64().unwrap_or(0.0);
-    let problems = items(&status["problems"]);
-    let state = match status["state"] == "ready" && !problems.is_empty() {
-        true => "DEGRADED",
-        false => "<state>",
+    let BrokerStatus {
+        node_id,
+        pid,
+        uptime_s,
+        version,
+        client_addr,
+        internal_addr,
+        process,
+        storage,
+        ..
+    } = status;
+    let is_degraded = status.is_ready() && !status.problems.is_empty();
+    let state = if is_degraded {
+        "DEGRADED"
+    } else {
+        &status.state
     };
-    let form = format!("<node_id>  {state}  pid <pid>  up {uptime:.0} s  version <version>");
-    line("node", fill(status, &form));
-    for problem in problems {
-        line("  problem", text(problem));
-    }
-    for reason in list("reasons") {
-        line("  reason", text(reason));
-    }
-    let form = "clients <client_addr>  brokers <internal_addr>";
-    line("listening", fill(status, form));
-    let cpu = process["cpu_s"].as_f64().unwrap_or(0.0);
-    let rss = mebibytes(&process["max_rss_bytes"]);
-    line("process", format!("{cpu:.1} s CPU  {rss} resident at most"));
-    let form = format!(
-        "<stream_records> offsets in streams  {} free  <storage_failed_logs> logs halted",
-        mebibytes(&storage["free_bytes"])
+    line(
+        "node",
+        format!("{node_id}  {state}  pid {pid}  up {uptime_s:.0} s  version {version}"),
     );
-    line("storage", fill(&status["metrics"], &form));
-    let form = format!(
-        "{} in <fsyncs> commits since the start",
-        mebibytes(&storage["appended_bytes"])
+    for problem in &status.problems {
+        line("  problem", problem.clone());
+    }
+    for reason in &status.reasons {
+        line("  reason", reason.clone());
+    }
+    line(
+        "listening",
+        format!("clients {client_addr}  brokers {internal_addr}"),
     );
-    line("written", fill(storage, &form));
-    for dir in list("data_dirs") {
-        let lack = match dir["shortage"]["cause"].as_str() {
+    let rss = mebibytes(process.max_rss_bytes);
+    line(
+        "process",
+        format!("{:.1} s CPU  {rss} resident at most", process.cpu_s),
+    );
+    let stored = format!(
+        "{} offsets in streams  {} free  {} logs halted",
+        status.metric("stream_records"),
+        mebibytes(storage.free_bytes),
+        storage.failed_logs
+    );
+    line("storage", stored);
+    let written = mebibytes(storage.appended_bytes);
+    line(
+        "written",
+        format!("{written} in {} commits since the start", storage.fsyncs),
+    );
+    for dir in &status.data_dirs {
+        let lack = match dir
+            .shortage
+            .as_ref()
+            .map(|shortage| shortage.cause.as_str())
+        {
             Some("inodes") => ", but no inode",
             Some("quota") => ", but over its quota",
             _ => "",
         };
+        let cores = Value::from(dir.cores.clone());
+        let free = mebibytes(dir.free_bytes.unwrap_or(0));
         line(
             "directory",
-            fill(dir, "<path>  <state>  cores <cores>  ")
-                + &mebibytes(&dir["free_bytes"])
-                + " free"
-                + lack,
+            format!(
+                "{}  {}  cores {cores}  {free} free{lack}",
+                dir.path, dir.state
+            ),
         );
     }
-    if !catalog.is_null() {
-        let form = "version <version>  <nodes> nodes  <streams> streams  <caches> caches  \
-                    <shards_led> shards led here";
-        line("catalog", fill(catalog, form));
-        if catalog["trouble"].is_string() {
-            line("etcd", fill(catalog, "for <trouble_for_s> s: <trouble>"));
-        }
-        if let Some(error) = catalog["error"].as_str() {
-            line("  not taken", error.to_string());
-        }
+    if let Some(catalog) = status.catalog_in_use() {
+        let counts = format!(
+            "version {}  {} nodes  {} streams  {} caches  {} shards led here",
+            catalog.version, catalog.nodes, catalog.streams, catalog.caches, catalog.shards_led
+        );
+        line("catalog", counts);
     }
-    for core in list("cores") {
-        let form = "<phase>  CPU <cpu>  busy <busy_percent> %  shards <shard_count>  clients <client_connections>  \
-                    brokers <peer_connections>  publishes in flight <publishes_in_flight>";
-        line(&fill(core, "core <core>"), fill(core, form));
+    if let Some((etcd, trouble)) = status.etcd().zip(status.etcd_trouble()) {
+        let seconds = or_dash(etcd.member.trouble_for_s);
+        line("etcd", format!("for {seconds} s: {trouble}"));
     }
-    for peer in list("peers") {
-        let mut value = fill(peer, "<node_id> (<address>) from core <core>: <state>");
-        let mtu = peer["path"]["mtu_bytes"].as_u64();
+    if let Some(error) = status
+        .catalog_in_use()
+        .and_then(|catalog| catalog.error.clone())
+    {
+        line("  not taken", error);
+    }
+    for core in &status.cores {
+        let report = core.report.as_ref();
+        let snapshot = report.map(|report| &report.snapshot);
+        let load = format!(
+            "{}  CPU {}  busy {} %  shards {}  clients {}  brokers {}  publishes in flight {}",
+            core.phase,
+            or_dash(snapshot.and_then(|core| core.cpu).map(u64::from)),
+            or_dash(report.map(|core| core.busy_percent)),
+            or_dash(report.map(|core| core.shard_count)),
+            or_dash(snapshot.map(|core| core.client_connections)),
+            or_dash(snapshot.map(|core| core.peer_connections)),
+            or_dash(snapshot.map(|core| core.publishes_in_flight)),
+        );
+        line(&format!("core {}", core.core), load);
+    }
+    for OfCore { core, item: peer } in &status.peers {
+        let mut value = format!(
+            "{} ({}) from core {core}: {}",
+            peer.node_id, peer.address, peer.state
+        );
+        let mtu = peer.path.as_ref().map(|path| path.mtu_bytes);
         value.extend(mtu.map(|bytes| format!(", packets of {bytes} bytes")));
-        value.extend(peer["last_error"].as_str().map(|e| format!(", {e}")));
+        value.extend(peer.last_error.as_ref().map(|error| format!(", {error}")));
         line("peer", value);
     }
-    let troubled = list("followers").filter(|it| it["state"] != "caught_up");
-    for (at, follower) in troubled.take(MAX_FOLLOWERS + 1).enumerate() {
-        let form = match at {
-            MAX_FOLLOWERS => "and more: see --lag",
-            _ => "<node> of <shard>: <state>, offset <offset>, lag <lag_records>",
-        };
-        line("follower", fill(follower, form));
+    let mut troubled = status
+        .followers
+        .iter()
+        .filter(|follower| follower.state != FollowerState::CaughtUp);
+    for follower in troubled.by_ref().take(MAX_FOLLOWERS) {
+        let value = format!(
+            "{} of {}: {}, offset {}, lag {}",
+            follower.node,
+            shard_name(&follower.shard),
+            text(&serde_json::json!(follower.state)),
+            or_dash(follower.offset),
+            follower.lag_records
+        );
+        line("follower", value);
     }
-    for failure in list("failures") {
-        line("FAILED", fill(failure, "<shard>: <error>; <remedy>"));
+    if troubled.next().is_some() {
+        line("follower", "and more: see --lag".to_owned());
+    }
+    for OfCore { item: failure, .. } in &status.failures {
+        let shard = shard_name(&failure.shard);
+        line(
+            "FAILED",
+            format!("{shard}: {}; {}", failure.error, failure.remedy),
+        );
     }
     page.trim_end().to_string()
 }

@@ -253,6 +253,8 @@ impl<H: Host> EventLoop<H> {
             unflushed_bytes: 0,
             queue_depth: self.cx.storage.queue_depth() as u64,
             failure: stats.failure,
+            // `/status` takes it from the metrics, which are newer.
+            busy_s: 0.0,
         }
     }
 

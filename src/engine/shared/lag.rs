@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use felix_uring_catalog::auth::Grant;
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Value, json};
 
 /// Followers, and groups, in one answer; the worst come first.
@@ -19,7 +19,7 @@ const KEPT_FOR: Duration = Duration::from_secs(15);
 const REPEATED_FOR: Duration = Duration::from_millis(500);
 
 /// From the worst to the best.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FollowerState {
     Unreachable,

@@ -1,9 +1,9 @@
 //! What the process has used, from the kernel.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// CPU time and memory of this process since it started.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct ProcessUsage {
     pub cpu_s: f64,
     pub user_s: f64,

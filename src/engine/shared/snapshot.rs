@@ -7,15 +7,17 @@ use felix_uring_catalog::etcd::values::Id;
 use felix_uring_catalog::etcd::view::View;
 use felix_uring_catalog::guard::Progress;
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// One core, as it saw itself when it published.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct CoreSnapshot {
     /// The cpu the core is pinned to; absent when it is not pinned.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu: Option<u32>,
     /// `starting`, `recovering`, `serving`, `draining`, `stopped`.
+    #[serde(skip)]
     pub phase: String,
     pub client_connections: u64,
     pub peer_connections: u64,
@@ -34,7 +36,8 @@ pub struct CoreSnapshot {
 }
 
 /// One shard a core serves.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ShardSnapshot {
     pub shard: String,
     /// `leader` or `follower`.
@@ -60,7 +63,8 @@ pub struct ShardSnapshot {
 }
 
 /// The replicated shards one core leads.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ReplicationSnapshot {
     pub shards_led: u64,
     pub shards_open: u64,
@@ -80,14 +84,16 @@ pub struct ReplicationSnapshot {
 }
 
 /// A follower that has not caught up.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct BehindSnapshot {
     pub shard: String,
     pub node: String,
 }
 
 /// A halted replica of a log, with the reason and the remedy.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct HaltedSnapshot {
     pub shard: String,
     pub log: String,
@@ -99,7 +105,8 @@ pub struct HaltedSnapshot {
     pub remedy: String,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct StorageSnapshot {
     pub commits: u64,
     pub records: u64,
@@ -113,13 +120,16 @@ pub struct StorageSnapshot {
     pub unflushed_bytes: u64,
     /// The most operations that the storage ring has in flight.
     pub queue_depth: u64,
+    /// Seconds for which the disk has had work.
+    pub busy_s: f64,
     /// Why the core's log failed: it takes no writes until the next start.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
 }
 
 /// A connection, or the lack of one, to another broker.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct PeerSnapshot {
     pub node_id: String,
     pub address: String,
@@ -137,7 +147,8 @@ pub struct PeerSnapshot {
     pub last_error: Option<String>,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct PathSnapshot {
     /// Smoothed round-trip time.
     pub rtt_us: u64,
@@ -150,7 +161,8 @@ pub struct PathSnapshot {
 }
 
 /// The connections other brokers have made to a core.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct AcceptedPeersSnapshot {
     pub connections: u64,
     /// The most connections that the core accepts from brokers.
@@ -162,7 +174,8 @@ pub struct AcceptedPeersSnapshot {
 }
 
 /// The connections made under one certificate.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct CertificateConnections {
     /// Its names, separated by commas.
     pub names: String,
@@ -170,7 +183,8 @@ pub struct CertificateConnections {
 }
 
 /// What a core holds for connections and requests; all of it falls back when they end.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct HeldSnapshot {
     /// QUIC connections, closing ones included.
     pub connections: u64,
@@ -184,7 +198,8 @@ pub struct HeldSnapshot {
 }
 
 /// A shard that does not serve, why, and what to do about it.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ShardFailure {
     pub shard: String,
     pub error: String,
@@ -192,7 +207,7 @@ pub struct ShardFailure {
 }
 
 /// The catalog in use.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CatalogSnapshot {
     pub path: String,
     pub version: u64,
@@ -207,7 +222,7 @@ pub struct CatalogSnapshot {
 }
 
 /// What a broker on etcd adds to its [`CatalogSnapshot`].
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct MemberSnapshot {
     pub storage: Id,
     pub revision: u64,

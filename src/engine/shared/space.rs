@@ -4,8 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use felix_uring_protocol::ids::ShardId;
-use serde_json::{Value, json};
 use storage_uring::Shortage;
+
+use super::status::{DirShortage, StoredName};
 
 /// How many streams `/status` and the answer to a trim name.
 pub(crate) const LISTED_HOLDERS: usize = 5;
@@ -49,11 +50,9 @@ impl ShortDisk {
         Self { cause, holders }
     }
 
-    /// The `shortage` of a data directory in `/status`, from the reports of its cores; null if none is short.
-    pub(super) fn describe(cores: &[Arc<Self>]) -> Value {
-        let Some(first) = cores.first() else {
-            return Value::Null;
-        };
+    /// The `shortage` of a data directory in `/status`, from the reports of its cores; `None` if none is short.
+    pub(super) fn describe(cores: &[Arc<Self>]) -> Option<DirShortage> {
+        let first = cores.first()?;
         let parts = cores.iter().flat_map(|core| core.holders.iter().cloned());
         let cause = match first.cause {
             Shortage::Inodes => "inodes",
@@ -62,7 +61,13 @@ impl ShortDisk {
         };
         let all = Self::new(first.cause, parts);
         let largest = all.holders.iter().take(LISTED_HOLDERS);
-        let largest = largest.map(|holder| json!({ "name": holder.name(), "bytes": holder.bytes }));
-        json!({ "cause": cause, "largest": Vec::from_iter(largest) })
+        let largest = largest.map(|holder| StoredName {
+            name: holder.name(),
+            bytes: holder.bytes,
+        });
+        Some(DirShortage {
+            cause: cause.to_owned(),
+            largest: largest.collect(),
+        })
     }
 }

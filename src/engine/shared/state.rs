@@ -22,6 +22,7 @@ use super::backlog::BacklogInquiry;
 use super::inquiries::Inquiries;
 use super::lag::{CoreSizes, FollowerLag, Inquiry, LagInquiry};
 use super::space::ShortDisk;
+use super::status::{CatalogStatus, ClientCertificate, DataDir, EtcdStatus};
 use super::{CatalogSnapshot, CorePace, CoreSnapshot, MemberSnapshot, ShardFailure};
 use crate::metrics::MetricsHub;
 
@@ -86,7 +87,7 @@ pub struct SharedState {
     catalog_wanted: AtomicBool,
     lookup_wanted: AtomicBool,
     certificate_expiry: Mutex<Vec<(&'static str, i64)>>,
-    client_certificate: Mutex<Value>,
+    client_certificate: Mutex<Option<ClientCertificate>>,
     cores: Vec<Mutex<Option<Published>>>,
     catalog: Mutex<Option<CatalogSnapshot>>,
     member: Mutex<Option<MemberSnapshot>>,
@@ -231,13 +232,11 @@ impl SharedState {
     }
 
     /// Describes the certificate that clients are shown, for `/status`.
-    #[doc(hidden)]
-    pub fn publish_client_certificate(&self, description: Value) {
-        *lock(&self.client_certificate) = description;
+    pub fn publish_client_certificate(&self, description: ClientCertificate) {
+        *lock(&self.client_certificate) = Some(description);
     }
 
-    #[doc(hidden)]
-    pub fn client_certificate(&self) -> Value {
+    pub fn client_certificate(&self) -> Option<ClientCertificate> {
         lock(&self.client_certificate).clone()
     }
 
@@ -322,20 +321,20 @@ impl SharedState {
     }
 
     /// On the planner: the brokers that wait to lead their shards again.
-    #[doc(hidden)]
     pub fn publish_held_back(&self, brokers: &[HeldBack]) {
         brokers.clone_into(&mut lock(&self.held_back));
     }
 
-    fn catalog_status(&self) -> Value {
-        let mut status = json!(*lock(&self.catalog));
-        if let Value::Object(fields) = json!(*lock(&self.member)) {
-            for (key, value) in fields {
-                status[key] = value;
-            }
-            status["held_back"] = json!(*lock(&self.held_back));
-        }
-        status
+    fn catalog_status(&self) -> Option<CatalogStatus> {
+        let in_use = lock(&self.catalog).clone();
+        let member = lock(&self.member).clone();
+        let etcd = member.map(|member| EtcdStatus {
+            member,
+            held_back: lock(&self.held_back).clone(),
+            attention: None,
+            attention_total: None,
+        });
+        (in_use.is_some() || etcd.is_some()).then_some(CatalogStatus { in_use, etcd })
     }
 
     /// The object `/catalog` answers with: what a recovery needs of this broker.
@@ -361,7 +360,6 @@ impl SharedState {
         lock(&self.lag)
     }
 
-    #[doc(hidden)]
     pub fn backlog(&self) -> MutexGuard<'_, BacklogInquiry> {
         lock(&self.backlog)
     }
@@ -371,18 +369,15 @@ impl SharedState {
     }
 
     /// The offsets and size of every shard that has a log on this broker, by the shard's name.
-    #[doc(hidden)]
     pub fn logs(&self) -> MutexGuard<'_, Inquiry<Vec<(String, Value)>>> {
         lock(&self.logs)
     }
 
     /// The data directory has a durable copy of the catalog of that revision.
-    #[doc(hidden)]
     pub fn note_saved(&self, revision: u64) {
         self.saved.store(revision, Ordering::Release);
     }
 
-    #[doc(hidden)]
     pub fn saved_revision(&self) -> u64 {
         self.saved.load(Ordering::Acquire)
     }
@@ -463,7 +458,7 @@ impl SharedState {
         *lock(&self.short_disks[core]) = disk.map(Arc::new);
     }
 
-    fn data_dirs(&self) -> Value {
+    fn data_dirs(&self) -> Vec<DataDir> {
         let dirs = self.disks.get().into_iter().flat_map(|disks| &disks.dirs);
         let is_full = |core: &usize| self.is_full[*core].load(Ordering::Relaxed);
         dirs.map(|(path, cores)| {
@@ -476,12 +471,14 @@ impl SharedState {
                 Some(_) if cores.iter().any(is_full) => "full",
                 Some(_) => "ok",
             };
-            let path = path.to_string_lossy();
             let short = Vec::from_iter(cores.iter().filter_map(|core| self.short_disk(*core)));
-            json!({
-                "path": path, "cores": cores, "free_bytes": free_bytes, "state": state,
-                "shortage": ShortDisk::describe(&short),
-            })
+            DataDir {
+                path: path.to_string_lossy().into_owned(),
+                cores: cores.clone(),
+                free_bytes,
+                state: state.to_owned(),
+                shortage: ShortDisk::describe(&short),
+            }
         })
         .collect()
     }
@@ -545,6 +542,7 @@ impl SharedState {
 mod tests {
     use super::super::PeerSnapshot;
     use super::*;
+    use crate::shared::BrokerStatus;
 
     fn state() -> Arc<SharedState> {
         let info = NodeInfo {
@@ -585,7 +583,7 @@ mod tests {
         let line =
             "the log of core 1 has failed and takes no writes until a restart: a flush failed";
         assert_eq!(state.log_failures(), [line]);
-        assert_eq!(state.status()["log_failures"][0], line);
+        assert_eq!(state.status().log_failures[0], line);
         fail(0);
         let Readiness::NotReady(reasons) = state.readiness() else {
             panic!("no core takes writes");
@@ -595,7 +593,7 @@ mod tests {
             reasons[0].contains("core 0") && reasons[1] == line,
             "{reasons:?}"
         );
-        assert_eq!(state.status()["state"], "not_ready");
+        assert_eq!(state.status().state, "not_ready");
     }
 
     #[test]
@@ -628,7 +626,7 @@ mod tests {
         let core = state.metrics().core(0).unwrap();
         core.storage_commits.add(4);
         core.storage_group_records_sum.add(10);
-        let status = state.status();
+        let status = json!(state.status());
         assert_eq!(status["cores"][0]["phase"], "starting");
         assert_eq!(status["cores"][1]["phase"], "serving");
         assert_eq!(status["peers"][0]["node_id"], "n2");
@@ -636,6 +634,8 @@ mod tests {
         assert_eq!(status["failures"][0]["shard"], "stream:t/n/s#0");
         assert_eq!(status["storage"]["commit_group_records_mean"], 2.5);
         assert_eq!(status["state"], "starting");
+        let read: BrokerStatus = serde_json::from_value(status.clone()).unwrap();
+        assert_eq!(json!(read), status);
         assert!(status["process"]["max_rss_bytes"].as_u64().unwrap() > 0);
     }
 }

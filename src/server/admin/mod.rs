@@ -16,17 +16,16 @@ pub mod health;
 mod routes;
 mod server;
 
-#[doc(hidden)]
 pub use client::AdminClient;
 pub use client::{HttpError, HttpResponse, get};
 pub(crate) use guard::Guard;
 pub use server::{AdminServer, MAX_HEAD_BYTES, REQUEST_DEADLINE};
 
-#[doc(inline)]
 pub use felix_uring_engine::shared::{
-    AcceptedPeersSnapshot, BehindSnapshot, CatalogSnapshot, CertificateConnections, CoreSnapshot,
-    HaltedSnapshot, HeldSnapshot, LIVE_SILENCE, NodeInfo, PathSnapshot, PeerSnapshot, ProcessUsage,
-    Readiness, ReplicationSnapshot, ShardFailure, ShardSnapshot, SharedState, StorageSnapshot,
+    AcceptedPeersSnapshot, BehindSnapshot, BrokerStatus, CatalogSnapshot, CertificateConnections,
+    CoreSnapshot, HaltedSnapshot, HeldSnapshot, LIVE_SILENCE, NodeInfo, PathSnapshot, PeerSnapshot,
+    ProcessUsage, Readiness, ReplicationSnapshot, ShardFailure, ShardSnapshot, SharedState,
+    StorageSnapshot,
 };
 // The rest is for this crate alone.
 pub(crate) use felix_uring_engine::shared::*;

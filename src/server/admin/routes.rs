@@ -43,12 +43,12 @@ pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
     match path {
         "/live" => live(state),
         "/ready" => ready(state),
-        "/status" => ok(&health::status(state)),
+        "/status" => ok(&json!(health::status(state))),
         "/sizes" => sizes(state),
         "/digests" => digests(state),
         "/shards" => shards(state),
         "/usage" => usage(state),
-        "/replication/halted" => ok(&state.halted_replicas()),
+        "/replication/halted" => ok(&json!(state.halted_replicas())),
         "/lag" => match state.lag().ask(state.info().cores, Instant::now()) {
             Some(parts) => ok(&super::lag::merge(&state.info().node_id, &parts)),
             None => pending(CORES_ASKED),

@@ -69,7 +69,11 @@ mod tests {
         let metrics = MetricsHub::with_cores(2);
         let problems_after = |lost: &[_]| {
             report(4..6, lost, &metrics);
-            let status = serde_json::json!({"state": "ready", "metrics": metrics.totals()});
+            let status = crate::admin::BrokerStatus {
+                state: "ready".into(),
+                metrics: metrics.totals(),
+                ..Default::default()
+            };
             crate::admin::health::own_problems(&status).len()
         };
         let refused = io::Error::from_raw_os_error(libc::EINVAL);

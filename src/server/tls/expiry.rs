@@ -64,7 +64,9 @@ impl ExpiryWatch {
     }
 
     /// Describes the certificate that clients are shown now.
-    pub(crate) fn client_certificate(&self) -> serde_json::Value {
+    pub(crate) fn client_certificate(
+        &self,
+    ) -> felix_uring_engine::shared::status::ClientCertificate {
         ServedCertificate::describe(&self.client, &self.peers)
     }
 

@@ -10,13 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use felix_uring_engine::shared::status::{Authority, BrokerStatus, ClientCertificate};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore};
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::ParsedExtension;
 
@@ -26,44 +25,28 @@ use super::{CLIENT_ALPN, ClientTls, PeerTls, crypto_provider, files};
 
 const LOCALHOST: &str = "localhost";
 
-/// A certificate authority. Development authorities all have one name, so the key tells them apart.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct Authority {
-    name: String,
-    key_id: Option<String>,
+fn authority_of(ca: &X509Certificate<'_>) -> Authority {
+    let key_id = ca
+        .iter_extensions()
+        .find_map(|extension| match extension.parsed_extension() {
+            ParsedExtension::SubjectKeyIdentifier(id) => Some(format!("{id:x}")),
+            _ => None,
+        });
+    let name = ca.subject().to_string();
+    Authority { name, key_id }
 }
 
-impl Authority {
-    fn of(ca: &X509Certificate<'_>) -> Self {
-        let key_id =
-            ca.iter_extensions()
-                .find_map(|extension| match extension.parsed_extension() {
-                    ParsedExtension::SubjectKeyIdentifier(id) => Some(format!("{id:x}")),
-                    _ => None,
-                });
-        let name = ca.subject().to_string();
-        Self { name, key_id }
-    }
-
-    fn issuer_of(certificate: &X509Certificate<'_>) -> Self {
-        let key_id = certificate.iter_extensions().find_map(|extension| {
-            match extension.parsed_extension() {
+fn issuer_of(certificate: &X509Certificate<'_>) -> Authority {
+    let key_id =
+        certificate
+            .iter_extensions()
+            .find_map(|extension| match extension.parsed_extension() {
                 ParsedExtension::AuthorityKeyIdentifier(id) => id.key_identifier.as_ref(),
                 _ => None,
-            }
-        });
-        Self {
-            name: certificate.issuer().to_string(),
-            key_id: key_id.map(|id| format!("{id:x}")),
-        }
-    }
-
-    /// A certificate need not name its issuer's key, and then the name decides.
-    fn is_among(&self, others: &[Self]) -> bool {
-        others.iter().any(|other| {
-            let keys = self.key_id.as_ref().zip(other.key_id.as_ref());
-            self.name == other.name && keys.is_none_or(|(own, theirs)| own == theirs)
-        })
+            });
+    Authority {
+        name: certificate.issuer().to_string(),
+        key_id: key_id.map(|id| format!("{id:x}")),
     }
 }
 
@@ -97,38 +80,41 @@ impl ServedCertificate {
     pub fn configured(node: &str, host: Option<&str>, client: &ClientTls, peers: &PeerTls) -> Self {
         let authorities = decoded(peers.authorities());
         Self {
-            peer_authorities: authorities.map(|ca| Authority::of(&ca)).collect(),
+            peer_authorities: authorities.map(|ca| authority_of(&ca)).collect(),
             ..Self::new(node, host, client.chain())
         }
     }
 
     /// The field `client_certificate` of `/status`, without the host, which follows the catalog.
-    pub(super) fn describe(client: &ClientTls, peers: &PeerTls) -> Value {
+    pub(super) fn describe(client: &ClientTls, peers: &PeerTls) -> ClientCertificate {
         let own = Self::configured("", None, client, peers);
         let chain = Vec::from_iter(own.chain.iter().map(|der| BASE64_STANDARD.encode(der)));
-        json!({ "names": own.names(), "chain": chain, "peer_authorities": own.peer_authorities })
+        ClientCertificate {
+            names: own.names(),
+            chain,
+            peer_authorities: own.peer_authorities,
+            host: None,
+        }
     }
 
-    /// The certificate in a broker's `/status`. Releases up to 0.3.0, and brokers that are starting, have none there.
-    pub fn from_status(status: &Value) -> Option<Self> {
-        let described = &status["client_certificate"];
-        let decode = |text: &Value| Some(BASE64_STANDARD.decode(text.as_str()?).ok()?.into());
-        let chain: Option<Vec<_>> = described["chain"].as_array()?.iter().map(decode).collect();
+    /// The certificate in a broker's `/status`. A broker that is starting has none there.
+    pub fn from_status(status: &BrokerStatus) -> Option<Self> {
+        let described = status.client_certificate.as_ref()?;
+        let decode = |text: &String| Some(BASE64_STANDARD.decode(text).ok()?.into());
+        let chain: Option<Vec<_>> = described.chain.iter().map(decode).collect();
         let chain = chain.filter(|chain| !chain.is_empty())?;
-        let mut served = Self::new(
-            status["node_id"].as_str()?,
-            described["host"].as_str(),
-            chain,
-        );
+        let mut served = Self::new(&status.node_id, described.host.as_deref(), chain);
         served.learn_from(status);
         Some(served)
     }
 
     /// Adds what only the broker's `/status` tells.
-    pub fn learn_from(&mut self, status: &Value) {
-        let authorities = &status["client_certificate"]["peer_authorities"];
-        self.peer_authorities = Vec::deserialize(authorities).unwrap_or_default();
-        self.is_expiry_reported = has_expired_certificate(status);
+    pub fn learn_from(&mut self, status: &BrokerStatus) {
+        if let Some(described) = &status.client_certificate {
+            self.peer_authorities
+                .clone_from(&described.peer_authorities);
+        }
+        self.is_expiry_reported = status.has_expired_client_certificate();
     }
 
     /// Assumes that this broker has the same `internal-tls-ca` as `other`.
@@ -160,7 +146,7 @@ impl ServedCertificate {
 
     fn issuers(&self) -> Vec<Authority> {
         let chain = decoded(&self.chain);
-        chain.map(|link| Authority::issuer_of(&link)).collect()
+        chain.map(|link| issuer_of(&link)).collect()
     }
 
     fn is_issued_by(&self, authorities: &[Authority]) -> bool {
@@ -205,12 +191,6 @@ impl ServedCertificate {
             )
         })
     }
-}
-
-/// Whether a broker's `/status` says that its certificate for clients has expired.
-pub(crate) fn has_expired_certificate(status: &Value) -> bool {
-    let left_s = status["certificate_expiry_s"]["client"].as_i64();
-    left_s.is_some_and(|left_s| left_s < 0)
 }
 
 /// How clients choose the name that they verify.

@@ -97,7 +97,7 @@ fn a_report_of_several_slices_counts_every_shard_once() {
     cluster.pass(PERIOD, EventLoop::turn);
 
     let cx = &cluster.event_loop(leader_of(0)).cx;
-    let status = cx.state.status();
+    let status = serde_json::json!(cx.state.status());
     let core = &status["cores"][0];
     assert_eq!(core["shard_count"], 300);
     assert_eq!(core["replication"]["shards_led"], 150);

@@ -1,10 +1,11 @@
 //! Says why a running broker does not lead the shards of which it is the preferred leader. Nothing is decided here.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use felix_uring_protocol::ids::{NodeId, ShardId};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::{Facts, Planner};
 use crate::etcd::shard::ShardState;
@@ -12,13 +13,12 @@ use crate::etcd::shard::ShardState;
 const AFTER_FAULTS: &str = "has lost them by faults";
 
 /// A broker that waits, for one reason, to lead some of its shards again.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldBack {
     pub node: NodeId,
     pub shards: usize,
     /// Completes "because it".
-    pub reason: &'static str,
+    pub reason: Cow<'static, str>,
     /// The longest time left in seconds, if the reason ends by itself.
     pub left_s: Option<u64>,
 }
@@ -40,7 +40,7 @@ impl Planner {
             let entry = found.entry((node, reason)).or_insert_with(|| HeldBack {
                 node: node.clone(),
                 shards: 0,
-                reason,
+                reason: reason.into(),
                 left_s: None,
             });
             entry.shards += 1;

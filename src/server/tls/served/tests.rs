@@ -83,7 +83,7 @@ fn a_broker_needs_the_host_name_that_it_advertises() {
 fn another_authority_passes_only_while_the_other_brokers_trust_it() {
     let old = new_ca();
     let new = new_ca();
-    let authority = |ca: &DevCa| Authority::of(&decoded(&der(ca.cert_pem())).next().unwrap());
+    let authority = |ca: &DevCa| authority_of(&decoded(&der(ca.cert_pem())).next().unwrap());
     let mut brokers = cluster(&[(&new, "f"), (&old, "f"), (&old, "f")]);
     let trust = ClientTrust::default();
     assert_eq!(refused(&trust, &brokers), "b1");
@@ -137,7 +137,10 @@ fn a_certificate_outside_its_time_is_reported_once() {
     assert!(trust.refusals(&brokers, later_s)[0].1.contains("expired"));
     let early = trust.refusals(&brokers, wall_s() - DAY_S);
     assert!(early[0].1.contains("not valid before"));
-    let status = json!({ "certificate_expiry_s": { "client": -1 } });
+    let status = BrokerStatus {
+        certificate_expiry_s: [("client".into(), -1)].into(),
+        ..BrokerStatus::default()
+    };
     let own = crate::admin::health::own_problems(&status);
     assert!(own.iter().any(|problem| problem.contains("expired")));
     brokers[0].learn_from(&status);
