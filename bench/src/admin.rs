@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ArgMatches;
-use felix_uring_server::admin::{self, AdminClient, HttpResponse};
+use felix_uring_server::admin::{self, AdminClient, BrokerStatus, HttpResponse};
 use felix_uring_server::config::AdminArgs;
-use serde_json::Value;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -45,13 +44,15 @@ pub(crate) fn get(addr: SocketAddr, path: &str, timeout: Duration) -> Result<Htt
 }
 
 /// Fetches `/status`.
-pub(crate) fn status(addr: SocketAddr, timeout: Duration) -> Result<Value> {
+pub(crate) fn status(addr: SocketAddr, timeout: Duration) -> Result<BrokerStatus> {
     let answer = get(addr, "/status", timeout)?;
     ensure!(
         answer.status == 200,
         "{addr} answered /status with {}",
         answer.status
     );
-    serde_json::from_str(&answer.body)
+    let status = serde_json::from_str::<BrokerStatus>(&answer.body).ok();
+    status
+        .filter(|status| !status.node_id.is_empty())
         .with_context(|| format!("{addr} is not a broker's admin port"))
 }

@@ -215,8 +215,7 @@ fn measure(args: &ReplicateArgs, plan: &CpuPlan, dir: &WorkDir) -> Result<Replic
 }
 
 fn records_taken(follower: SocketAddr) -> Result<u64> {
-    let taken = admin::status(follower, admin::TIMEOUT)?["metrics"]["follower_records"].as_u64();
-    taken.context("the follower does not count its records")
+    Ok(admin::status(follower, admin::TIMEOUT)?.metric("follower_records"))
 }
 
 /// Waits until `follower` receives no more records. After a saturating load even the follower that was not stopped
@@ -246,11 +245,10 @@ fn watch(
         if (1..missing).contains(&taken) {
             samples.push((Instant::now(), taken));
         }
-        let has_no_lag = |core: &serde_json::Value| core["replication"]["lag_records"] == 0;
         let is_caught_up = taken >= missing
-            && admin::status(leader, admin::TIMEOUT)?["cores"]
-                .as_array()
-                .is_some_and(|it| it.iter().all(has_no_lag));
+            && admin::status(leader, admin::TIMEOUT)?
+                .reports()
+                .all(|core| core.snapshot.replication.lag_records == 0);
         match (is_caught_up, caught_up_at) {
             (false, _) => caught_up_at = None,
             (true, None) => caught_up_at = Some(Instant::now()),

@@ -125,7 +125,7 @@ fn parse_tenant(text: &str) -> Result<String, String> {
 
 /// A token as it is pasted, or read from a file.
 pub(super) fn credential(text: &str) -> Result<felix_uring_catalog::auth::Credential, String> {
-    let text = without_byte_order_mark(text.as_str()).trim();
+    let text = without_byte_order_mark(text).trim();
     not_empty(text.strip_prefix("Bearer ").unwrap_or(text))
         .map(|it| felix_uring_catalog::auth::Credential::new(&it))
 }

@@ -3,12 +3,11 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
-
 use super::bottleneck::CoreLoad;
 use super::drive::Edge;
 use crate::admin;
 use crate::report::BrokerAccount;
+use felix_uring_server::admin::{BrokerStatus, CoreReport};
 
 /// How often a running cluster is sampled. A restart resets a broker's counters, and loses their growth since then.
 const SAMPLE_PERIOD: Duration = Duration::from_secs(5);
@@ -153,15 +152,14 @@ struct CoreUsage {
 }
 
 impl CoreUsage {
-    fn read(core: &Value) -> Option<Self> {
-        Some(Self {
-            busy_s: core["busy_s"].as_f64()?,
-            disk_busy_s: core["storage"]["busy_s"].as_f64()?,
-            // Releases up to 0.4.0 do not report these two.
-            cpu_wait_s: core["cpu_wait_s"].as_f64().unwrap_or(0.0),
-            congested_s: core["congested_s"].as_f64().unwrap_or(0.0),
-            clients: core["client_connections"].as_u64()?,
-        })
+    fn read(core: &CoreReport) -> Self {
+        Self {
+            busy_s: core.busy_s,
+            disk_busy_s: core.snapshot.storage.busy_s,
+            cpu_wait_s: core.cpu_wait_s,
+            congested_s: core.congested_s,
+            clients: core.snapshot.client_connections,
+        }
     }
 }
 
@@ -181,24 +179,18 @@ pub(crate) fn metric(text: &str, name: &str) -> f64 {
 }
 
 impl Usage {
-    fn read(status: &Value) -> Self {
-        let number = |object: &Value, key: &str| object[key].as_u64().unwrap_or(0);
-        let (process, storage) = (&status["process"], &status["storage"]);
+    fn read(status: &BrokerStatus) -> Self {
+        let reports = status.cores.iter().map_while(|core| core.report.as_ref());
         Self {
-            cpu_s: process["cpu_s"].as_f64().unwrap_or(0.0),
-            max_rss_bytes: number(process, "max_rss_bytes"),
-            fsyncs: number(storage, "fsyncs"),
-            appended_bytes: number(storage, "appended_bytes"),
-            group_records: number(&status["metrics"], "storage_group_records_sum"),
+            cpu_s: status.process.cpu_s,
+            max_rss_bytes: status.process.max_rss_bytes,
+            fsyncs: status.storage.fsyncs,
+            appended_bytes: status.storage.appended_bytes,
+            group_records: status.metric("storage_group_records_sum"),
             publishes: ["publishes_acked.local", "publishes_acked.forwarded"]
-                .map(|key| number(&status["metrics"], key)),
-            seconds: status["uptime_s"].as_f64().unwrap_or(0.0),
-            cores: status["cores"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .map_while(CoreUsage::read)
-                .collect(),
+                .map(|name| status.metric(name)),
+            seconds: status.uptime_s,
+            cores: reports.map(CoreUsage::read).collect(),
         }
     }
 

@@ -3,11 +3,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use felix_uring_server::admin::ReplicationSnapshot;
 use storage_uring::name::LogName;
 use storage_uring::offline::Reader;
 
 use super::cluster::Destination;
 use super::readback::{READ_BYTES, log_name, open_reader};
+use crate::admin;
 use crate::client::StreamShard;
 use crate::report::ReplicaCounts;
 
@@ -26,12 +28,15 @@ impl Destination {
         loop {
             let mut lagging = Vec::new();
             for node in own.nodes() {
-                let status = node.status()?;
-                let cores = status["cores"].as_array().cloned().unwrap_or_default();
-                for core in cores {
-                    let replication = &core["replication"];
+                let status = admin::status(node.admin_addr(), admin::TIMEOUT)?;
+                for core in status.reports() {
+                    let replication = &core.snapshot.replication;
                     if !is_caught_up(replication) {
-                        lagging.push(format!("{}: {replication}", node.node_id()));
+                        lagging.push(format!(
+                            "{}: {}",
+                            node.node_id(),
+                            serde_json::json!(replication)
+                        ));
                     }
                 }
             }
@@ -50,11 +55,11 @@ impl Destination {
 
 /// Judges `replication` in a core's status. Its lag leaves out a replica that has fallen behind retention, and waits
 /// for its rebuild.
-fn is_caught_up(replication: &serde_json::Value) -> bool {
-    let counts = ["lag_records", "waiting_writes", "rebuilding"];
-    let halted = replication["halted"].as_array();
-    let is_zero = |count: &&str| replication[count].as_u64().unwrap_or(0) == 0;
-    counts.iter().all(is_zero) && halted.is_none_or(Vec::is_empty)
+fn is_caught_up(replication: &ReplicationSnapshot) -> bool {
+    replication.lag_records == 0
+        && replication.waiting_writes == 0
+        && replication.rebuilding == 0
+        && replication.halted.is_empty()
 }
 
 /// Compares every replica of every shard with its leader's log. The brokers must be stopped.
@@ -145,16 +150,13 @@ fn difference(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn a_replica_that_awaits_its_rebuild_is_not_caught_up() {
-        let mut status =
-            json!({"lag_records": 0, "waiting_writes": 0, "rebuilding": 0, "halted": []});
+        let mut status = ReplicationSnapshot::default();
         assert!(is_caught_up(&status));
-        status["halted"] = json!([{"reason": "needs_bootstrap"}]);
+        status.halted.push(Default::default());
         assert!(!is_caught_up(&status));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use felix_uring_server::local_cluster::Cluster;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -26,20 +26,22 @@ pub(crate) struct BrokerFacts {
 impl BrokerFacts {
     pub(crate) fn fetch(addr: SocketAddr) -> Result<Self> {
         let status = admin::status(addr, admin::TIMEOUT)?;
-        let node_id = status["node_id"]
-            .as_str()
-            .with_context(|| format!("{addr} is not a broker's admin port"))?;
-        let links = status["peers"].as_array().into_iter().flatten();
+        let paths = status
+            .peers
+            .iter()
+            .filter_map(|peer| peer.item.path.as_ref());
+        let queue_depth = status
+            .reports()
+            .next()
+            .map(|core| core.snapshot.storage.queue_depth);
         Ok(Self {
-            node_id: node_id.into(),
-            packet_bytes: links
-                .filter_map(|it| it["path"]["mtu_bytes"].as_u64())
-                .max(),
-            cores: status["cores"].as_array().map_or(0, Vec::len) as u64,
-            queue_depth: status["cores"][0]["storage"]["queue_depth"].as_u64(),
-            version: status["version"].clone(),
-            commit: status["commit"].clone(),
-            config: status["config"].clone(),
+            node_id: status.node_id,
+            packet_bytes: paths.map(|path| path.mtu_bytes).max(),
+            cores: status.cores.len() as u64,
+            queue_depth,
+            version: status.version.into(),
+            commit: status.commit.into(),
+            config: status.config,
         })
     }
 

@@ -43,6 +43,11 @@ pub fn encode(value: &impl Serialize) -> Arc<str> {
         .into()
 }
 
+/// Writes a nested object with its fields sorted by name, so that a value has the same text whichever release wrote it.
+fn sorted<S: Serializer>(value: &impl Serialize, to: S) -> Result<S::Ok, S::Error> {
+    serde_json::json!(value).serialize(to)
+}
+
 /// Decodes a key's value. The error is a message for operators.
 pub fn decode<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     let version = match serde_json::from_str::<Envelope<T>>(text) {
@@ -258,13 +263,17 @@ pub struct Spec {
     /// The slots that a rebalance gave to shards, by shard number.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub moved_core_slots: Vec<Option<u32>>,
-    #[serde(default, skip_serializing_if = "QueueSettings::is_default")]
+    #[serde(
+        default,
+        skip_serializing_if = "QueueSettings::is_default",
+        serialize_with = "sorted"
+    )]
     pub queue: QueueSettings,
     /// The id of the finished restore that created the name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restored: Option<String>,
     /// The restore that is writing the name's logs.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "sorted")]
     pub restoring: Option<Restore>,
     #[serde(flatten)]
     pub unknown: Unknown,
@@ -350,7 +359,7 @@ pub struct Gone {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub core_slots: Vec<Option<u32>>,
     /// What an undo needs, until the grace period ends.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "sorted")]
     pub kept: Option<Box<Kept>>,
     /// As in [`Spec`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -421,6 +430,21 @@ mod tests {
         ] {
             assert!(error.contains("damaged"), "{error}");
         }
+    }
+
+    #[test]
+    fn a_queue_is_written_as_0_7_wrote_it_but_with_its_real_retention() {
+        let text = |retention: &str, end: &str| {
+            format!(
+                r#"{{"v":1,"shards":1,"replicas":3,"routing":"modulo","consistency":"quorum",{retention},"all_in_sync":false,"first_generation":0,"first_offset":0,"queue":{{"group_max_attempts":7,"group_order":"shard","group_retry_delays_ms":[2000,30000],"group_visibility_timeout_ms":null,"keep_for":["billing"],"max_backlog_bytes":1048576}}{end}}}"#
+            )
+        };
+        let of_0_7 = text(
+            r#""retention_bytes":1125899906842624,"retention_age_s":316224000"#,
+            r#","queue_retention":{"age_s":1,"bytes":null}"#,
+        );
+        let expected = text(r#""retention_bytes":null,"retention_age_s":1"#, "");
+        assert_eq!(*encode(&decode::<Spec>(&of_0_7).unwrap()), *expected);
     }
 
     #[test]

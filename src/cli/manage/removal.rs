@@ -17,7 +17,7 @@ use felix_uring_protocol::ids::TenantId;
 use super::brokers::Admins;
 use super::declare::{Subject, subject};
 use super::effects::Effects;
-use super::session::{Consent, Plan, cluster_of, expect_state, names, refuse_any};
+use super::session::{Consent, Plan, cluster_of, expect_state, refuse_any};
 use super::{Result, tenant, undo};
 use crate::exit::{CommandError, Exit};
 

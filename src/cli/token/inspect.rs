@@ -8,8 +8,8 @@ use clap::Args;
 use felix_uring_catalog::auth::jwt::Jwt;
 use felix_uring_catalog::auth::key_ring::KeyRing;
 use felix_uring_catalog::auth::{
-    AUDIENCE, AuthError, Credential, Denial, Grant, ISSUER, Verified, Verifier, claim,
-    is_unverified, source_for,
+    AUDIENCE, AuthError, Credential, Denial, Grant, ISSUER, Verifier, claim, is_unverified,
+    source_for,
 };
 use felix_uring_catalog::policy::format_time;
 use felix_uring_catalog::trust::KeySource;
@@ -114,7 +114,7 @@ impl Inspect {
             let mut verifier = Verifier::new(catalog, 0).with_key_ring(Arc::clone(&ring));
             verifier
                 .verify_stream(self.token.expose(), tenant, crate::now_s())
-                .map(Verified::into_public)
+                .map(|verified| verified.grant)
         };
         if let (Err(Denial::FetchingKey), Some(source)) =
             (verify(), source_for(&catalog.policy(tenant).trust, token))

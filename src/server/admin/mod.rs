@@ -21,6 +21,7 @@ pub use client::{HttpError, HttpResponse, get};
 pub(crate) use guard::Guard;
 pub use server::{AdminServer, MAX_HEAD_BYTES, REQUEST_DEADLINE};
 
+pub use felix_uring_engine::shared::status::CoreReport;
 pub use felix_uring_engine::shared::{
     AcceptedPeersSnapshot, BehindSnapshot, BrokerStatus, CatalogSnapshot, CertificateConnections,
     CoreSnapshot, HaltedSnapshot, HeldSnapshot, LIVE_SILENCE, NodeInfo, PathSnapshot, PeerSnapshot,

@@ -113,7 +113,7 @@ fn the_printed_configuration_can_be_fed_back_in() {
     };
     assert_eq!(values(&second.print()), values(&printed));
     assert_eq!(second.executor, first.executor);
-    assert_eq!(second.peer, first.peer);
+    assert_eq!(format!("{:?}", second.core), format!("{:?}", first.core));
     assert_eq!(second.core.spin, Duration::from_micros(7));
     assert!(site.load().is_ok());
 }

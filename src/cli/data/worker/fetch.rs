@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use felix_uring_client::{Attempt, Connection, Fault, Lookup, Outage, encode, request};
+use felix_uring_client::{Attempt, Connection, Lookup, Outage, encode, request};
 use felix_uring_protocol::wire::client::Message;
 use felix_uring_protocol::wire::client::messages::{
     GroupInfo, GroupPoll, GroupProbe, GroupRecord, GroupRecords,
