@@ -7,6 +7,7 @@ mod catalog_allocation;
 mod catalog_file;
 mod catalog_placement;
 mod catalog_reload;
+mod documented;
 mod machine_cache;
 mod machine_client_session;
 mod machine_compaction;
