@@ -14,8 +14,9 @@ pub fn describe_changes(old: &Catalog, new: &Catalog) -> Vec<String> {
     for tenant in new.tenants() {
         let id = tenant.id.as_str();
         let mut changes = key_changes(old.tenant(id), tenant);
-        changes.extend(policy_changes(old.policy(id), new.policy(id)));
-        changes.extend(new.trust_options(id).changes_since(old.trust_options(id)));
+        let (was, is) = (old.policy(id), new.policy(id));
+        changes.extend(policy_changes(was, is));
+        changes.extend(is.issuer_options.changes_since(&was.issuer_options));
         lines.extend(changes.iter().map(|it| format!("tenant {id}: {it}")));
     }
     let is_gone = |it: &&Tenant| new.tenant(it.id.as_str()).is_none();

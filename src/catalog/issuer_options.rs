@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 
 use super::jwk::Material;
 use super::trust::{Issuer, KeySource, Trust, changed_lines, exact};
-use super::{Catalog, Faults, Section};
+use super::{Faults, Section};
 
 const MAX_LISTED_KEYS: usize = 32;
 /// Nothing else is kept of a key, so a private part never reaches etcd or a backup.
@@ -50,6 +50,8 @@ impl IssuerOptions {
 pub struct TrustOptions(BTreeMap<String, IssuerOptions>);
 
 impl TrustOptions {
+    pub(super) const NONE: Self = Self(BTreeMap::new());
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -119,14 +121,6 @@ impl ListedKey {
             title: format!("key {kid:?} ({fingerprint:.8}) of {issuer_url}"),
             fingerprint,
         })
-    }
-}
-
-impl Catalog {
-    #[doc(hidden)]
-    pub fn trust_options(&self, tenant: &str) -> &TrustOptions {
-        static NONE: TrustOptions = TrustOptions(BTreeMap::new());
-        self.trust_options.get(tenant).unwrap_or(&NONE)
     }
 }
 

@@ -15,7 +15,6 @@ use super::NameMap;
 use super::assignments::ByHandMap;
 use super::etcd::view::View;
 use super::fault::CatalogError;
-use super::issuer_options::TrustOptions;
 use super::policy::TenantPolicy;
 use super::queue::QueueSettings;
 
@@ -179,7 +178,6 @@ pub struct Catalog {
     pub(super) tenant_index: HashMap<TenantId, usize>,
     /// Each tenant's policy (such as quotas, suspension and revoked tokens), unless it is the default.
     pub(super) policies: NameMap<TenantId, TenantPolicy>,
-    pub(super) trust_options: NameMap<TenantId, TrustOptions>,
     pub(super) sharded: Vec<ShardedSpec>,
     /// The places in `sharded` of the streams with queue settings, by [`ShardId::stream_digest`].
     pub(super) queue_index: NameMap<u64, usize>,

@@ -14,7 +14,7 @@ use super::declared::{Declared, MAX_GENERATION, read_sharded};
 use super::document::{Document, parse};
 use super::etcd::import::WrittenKeys;
 use super::fault::{CatalogErrors, Faults};
-use super::issuer_options::{KeyFiles, TrustOptions};
+use super::issuer_options::KeyFiles;
 use super::jwks::{decode_x, parse_jwks};
 use super::model::{Catalog, NodeIdx, NodeInfo, Tenant, TenantKey};
 use super::names::{named, plain};
@@ -90,16 +90,7 @@ fn read_root(
     }
     let (nodes, node_index) = read_nodes(purpose, root, faults);
     let mut policies = NameMap::default();
-    let mut trust_options = NameMap::default();
-    let (tenants, tenant_index) = read_tenants(
-        purpose,
-        root,
-        path,
-        faults,
-        read,
-        &mut policies,
-        &mut trust_options,
-    );
+    let (tenants, tenant_index) = read_tenants(purpose, root, path, faults, read, &mut policies);
     let mut declared: Vec<Declared> = Vec::new();
     let mut names = HashMap::new();
     for (kind, title) in [
@@ -159,7 +150,6 @@ fn read_root(
         tenants,
         tenant_index,
         policies,
-        trust_options,
         queue_index: index_queues(&sharded),
         sharded,
         cluster: cluster.map(|name| name.value.to_owned()),
@@ -257,7 +247,6 @@ fn read_tenants(
     faults: &mut Faults,
     read: &mut dyn FnMut(&Path) -> std::io::Result<String>,
     policies: &mut NameMap<TenantId, TenantPolicy>,
-    trust_options: &mut NameMap<TenantId, TrustOptions>,
 ) -> (Vec<Tenant>, HashMap<TenantId, usize>) {
     let mut tenants: Vec<Tenant> = Vec::new();
     let mut index = HashMap::new();
@@ -274,7 +263,7 @@ fn read_tenants(
             read: &mut *read,
         };
         let (trust, options) = read_trust(&mut section, name, &mut files, faults);
-        let policy = read_policy(&mut section, trust, faults);
+        let policy = read_policy(&mut section, trust, options, faults);
         let keys = read_keys(&mut section, &policy, path, faults, read);
         section.finish(faults);
         let Some(id) = id else { continue };
@@ -285,9 +274,6 @@ fn read_tenants(
         }
         if policy != TenantPolicy::default() {
             policies.insert(id.clone(), policy);
-        }
-        if !options.is_empty() {
-            trust_options.insert(id.clone(), options);
         }
         index.insert(id.clone(), tenants.len());
         tenants.push(Tenant { id, keys });

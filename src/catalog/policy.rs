@@ -9,6 +9,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::fault::Faults;
+use super::issuer_options::TrustOptions;
 use super::model::Catalog;
 use super::routes::RouteTable;
 use super::section::Section;
@@ -56,6 +57,7 @@ pub struct TenantPolicy {
     /// For each token subject, a Unix time in seconds. Its tokens that were issued before then are refused.
     pub revoked: BTreeMap<String, u64>,
     pub trust: Trust,
+    pub issuer_options: TrustOptions,
 }
 
 static NO_POLICY: TenantPolicy = TenantPolicy {
@@ -69,6 +71,7 @@ static NO_POLICY: TenantPolicy = TenantPolicy {
     is_operator: false,
     revoked: BTreeMap::new(),
     trust: Trust::NONE,
+    issuer_options: TrustOptions::NONE,
 };
 
 #[doc(hidden)]
@@ -134,7 +137,12 @@ pub fn format_time(seconds: u64) -> String {
         .unwrap_or_else(|| seconds.to_string())
 }
 
-pub(super) fn read_policy(tenant: &mut Section, trust: Trust, faults: &mut Faults) -> TenantPolicy {
+pub(super) fn read_policy(
+    tenant: &mut Section,
+    trust: Trust,
+    issuer_options: TrustOptions,
+    faults: &mut Faults,
+) -> TenantPolicy {
     let mut size = |key| tenant.size(faults, key, MAX_QUOTA).filter(|it| *it > 0);
     let quotas = Quotas {
         in_bytes_per_s: size("in_bytes_per_s"),
@@ -151,6 +159,7 @@ pub(super) fn read_policy(tenant: &mut Section, trust: Trust, faults: &mut Fault
         is_operator: flag("operator"),
         revoked: read_revoked(tenant, faults),
         trust,
+        issuer_options,
     }
 }
 

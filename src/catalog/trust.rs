@@ -145,8 +145,6 @@ pub(super) fn changed_lines(old: &[String], new: &[String]) -> Vec<String> {
 #[derive(Debug)]
 pub struct KeyUrl {
     pub uri: Uri,
-    /// Without brackets.
-    pub host: String,
     pub has_tls: bool,
     pub is_loopback: bool,
 }
@@ -163,7 +161,7 @@ impl KeyUrl {
         } else if authority.port().is_none() && authority.as_str() != authority.host() {
             return Err("has no valid port");
         }
-        let host = authority.host().trim_matches(['[', ']']).to_owned();
+        let host = authority.host().trim_matches(['[', ']']);
         let is_loopback =
             host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
         let has_tls = match uri.scheme_str() {
@@ -173,7 +171,6 @@ impl KeyUrl {
         };
         Ok(Self {
             uri,
-            host,
             has_tls,
             is_loopback,
         })

@@ -232,7 +232,7 @@ fn show(catalog: &Catalog, lines: &mut Vec<String>) {
         let kids: Vec<_> = tenant.keys.iter().map(|key| &key.kid).collect();
         lines.push(format!("tenant {}: keys {kids:?}", tenant.id));
         show_policy(catalog.policy(tenant.id.as_str()), lines);
-        let options = catalog.trust_options(tenant.id.as_str()).describe();
+        let options = catalog.policy(tenant.id.as_str()).issuer_options.describe();
         lines.extend(options.iter().map(|line| format!("  {line}")));
     }
     let layout = Layout::of(catalog);

@@ -36,7 +36,6 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-#[doc(hidden)]
 pub use data::{read_token, signals};
 pub use exit::{CommandError, EXIT_HELP, Exit};
 pub use generate::GenerateArgs;

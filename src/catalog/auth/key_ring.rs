@@ -137,9 +137,8 @@ impl KeyRing {
 
     pub fn on_catalog(&self, catalog: &Catalog) {
         let mut sources = BTreeMap::<_, BTreeSet<_>>::new();
-        for (tenant, policy) in catalog.policies() {
-            let options = catalog.trust_options(tenant.as_str());
-            for (source, algorithms) in options.sources(&policy.trust) {
+        for (_, policy) in catalog.policies() {
+            for (source, algorithms) in policy.issuer_options.sources(&policy.trust) {
                 sources.entry(source).or_default().insert(algorithms);
             }
         }

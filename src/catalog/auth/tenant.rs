@@ -12,7 +12,6 @@ use serde::Deserialize;
 use super::jwt::{Jwt, Key};
 use super::key_ring::KeyRing;
 use super::{AUDIENCE, AuthError, Denial, Grant, ISSUER, Verified, oidc};
-use crate::issuer_options::TrustOptions;
 use crate::jwk::algorithm;
 use crate::trust::{Issuer, KeySource, Trust};
 use crate::{Catalog, Tenant, TenantKey, TenantPolicy};
@@ -24,7 +23,6 @@ const MAX_TRIED_KEYS: usize = 48;
 pub(super) struct TenantAccess {
     listed: Vec<TenantKey>,
     policy: TenantPolicy,
-    options: TrustOptions,
     /// `listed`, and those from `jwks_url`.
     own_keys: Vec<Key>,
     /// For each issuer of the policy.
@@ -103,7 +101,6 @@ impl TenantAccess {
         let mut access = Self {
             listed: tenant.keys.clone(),
             policy: catalog.policy(tenant.id.as_str()).clone(),
-            options: catalog.trust_options(tenant.id.as_str()).clone(),
             own_keys: Vec::new(),
             issuer_keys: Vec::new(),
         };
@@ -124,7 +121,7 @@ impl TenantAccess {
             .chain(fetched.iter().cloned())
             .collect();
         let keys_of = |issuer: &Issuer| {
-            let options = self.options.of(&issuer.url);
+            let options = self.policy.issuer_options.of(&issuer.url);
             if options.fetches_keys() {
                 ring.keys(&issuer.source())
             } else {
@@ -139,7 +136,7 @@ impl TenantAccess {
         let own = &self.policy;
         let policy = catalog.policy(tenant.id.as_str());
         self.listed == tenant.keys
-            && self.options == *catalog.trust_options(tenant.id.as_str())
+            && own.issuer_options == policy.issuer_options
             && own.is_suspended == policy.is_suspended
             && own.revoked == policy.revoked
             && own.trust == policy.trust
@@ -156,7 +153,7 @@ impl TenantAccess {
 
     /// Where the key of this token would be fetched.
     pub(super) fn source_for(&self, token: &Jwt) -> Option<KeySource> {
-        let options = self.options.of(&token.issuer()?);
+        let options = self.policy.issuer_options.of(&token.issuer()?);
         source_for(&self.policy.trust, token).filter(|_| options.fetches_keys())
     }
 
@@ -180,7 +177,12 @@ impl TenantAccess {
         if token.is_security_event() {
             return Err(Denial::MissingClaim);
         }
-        let accepted = oidc::accept(issuer, self.options.of(&issuer.url), &token.claims, tenant)?;
+        let accepted = oidc::accept(
+            issuer,
+            self.policy.issuer_options.of(&issuer.url),
+            &token.claims,
+            tenant,
+        )?;
         let foreign = Foreign {
             issuer: issuer.url.clone(),
             algorithm,
@@ -225,7 +227,7 @@ impl TenantAccess {
                 .issuer(&token.issuer)
                 .filter(|it| it.0.algorithms.contains(&token.algorithm));
             let (issuer, issuer_keys) = found.ok_or(Denial::KeyRemoved)?;
-            let options = self.options.of(&issuer.url);
+            let options = self.policy.issuer_options.of(&issuer.url);
             let now = oidc::accept(issuer, options, &token.claims, &grant.tenant);
             if !now.is_ok_and(|now| now.includes(grant)) {
                 return Err(Denial::RulesChanged);

@@ -116,7 +116,6 @@ impl Disks {
 
 impl View {
     /// Whether the disk that holds, or would hold, the broker's replica of the shard refuses publishes.
-    #[doc(hidden)]
     pub fn is_full(&self, node: &NodeId, shard: &ShardId) -> bool {
         self.is_on(node, shard, |disks| &disks.full_cores)
     }
@@ -126,7 +125,6 @@ impl View {
         self.is_on(node, shard, |disks| &disks.slow_cores)
     }
 
-    #[doc(hidden)]
     pub fn is_stalled(&self, node: &NodeId, shard: &ShardId) -> bool {
         self.is_on(node, shard, |disks| &disks.stalled_cores)
     }
@@ -149,7 +147,6 @@ impl View {
     }
 
     /// Whether the broker lists the shard as damaged, or so many shards that its list may be cut short.
-    #[doc(hidden)]
     pub fn may_be_damaged(&self, node: &NodeId, shard: &ShardId) -> bool {
         let live = self.live.get(node);
         live.is_some_and(|live| live.disks.damaged.len() >= MAX_DAMAGED)
@@ -157,7 +154,6 @@ impl View {
     }
 
     /// A damaged replica among `kept` whose repair may need the shard's other replicas, so that those must stay.
-    #[doc(hidden)]
     pub fn awaited_repair<'a>(
         &self,
         shard: &ShardId,

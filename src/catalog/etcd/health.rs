@@ -76,7 +76,6 @@ pub fn names<T: ToString>(all: impl IntoIterator<Item = T>) -> String {
 
 impl ClusterState {
     /// The error message, as "cause; remedy", of a command that cannot run while the cluster is in this state.
-    #[doc(hidden)]
     pub fn objection(self) -> &'static str {
         match self {
             Self::Running => "the cluster is running on etcd; no migration is in progress",
@@ -93,7 +92,6 @@ impl ClusterState {
 
 impl Fence {
     /// Describes the pending removal of `name`, as "cause; remedy".
-    #[doc(hidden)]
     pub fn describe(&self, name: &Name) -> String {
         format!(
             "the removal of {name} waits for {}, which may still serve it; start or reconnect them, or if they are stopped run `felix-uring cluster remove {name} --accept-loss`",
@@ -102,7 +100,6 @@ impl Fence {
     }
 }
 
-#[doc(hidden)]
 impl View {
     pub fn has_leader(&self, state: &ShardState) -> bool {
         let is_unchecked = !self.is_running()

@@ -83,7 +83,7 @@ pub fn tenant_of(catalog: &Catalog, tenant: &Tenant) -> TenantKeys {
         operator: policy.is_operator,
         revoked: policy.revoked.clone(),
         trust: policy.trust.clone(),
-        issuer_options: catalog.trust_options(tenant.id.as_str()).clone(),
+        issuer_options: policy.issuer_options.clone(),
         ..TenantKeys::default()
     }
 }

@@ -125,7 +125,6 @@ impl View {
 
     /// If a majority of `replicas` shares a zone or a rack, replaces one follower with a broker that passes `may_take`
     /// and improves the spread. The leader is never replaced.
-    #[doc(hidden)]
     pub fn better_spread(
         &self,
         shard: &ShardId,
@@ -163,7 +162,6 @@ impl View {
 }
 
 /// Places new streams and caches, one after another.
-#[doc(hidden)]
 pub struct Placer<'a>(Balancer<'a>);
 
 impl<'a> Placer<'a> {

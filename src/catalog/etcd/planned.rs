@@ -61,7 +61,6 @@ impl ShardState {
     }
 }
 
-#[doc(hidden)]
 impl View {
     /// `is_stop` says that the leader's broker is stopping, which etcd may not have heard.
     pub fn planned_change(&self, state: &ShardState, is_stop: bool) -> PlannedChange {

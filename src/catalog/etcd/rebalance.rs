@@ -23,7 +23,6 @@ const SLOT_ROUNDS: usize = 4;
 
 /// Disk usage, as reported by the brokers.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct Sizes {
     /// The bytes of each shard's largest replica.
     pub shards: BTreeMap<ShardId, u64>,
@@ -33,7 +32,6 @@ pub struct Sizes {
 
 /// The changes that make a cluster even.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 #[non_exhaustive]
 pub struct Rebalance {
     pub goals: Vec<(ShardId, Goal)>,
@@ -54,7 +52,6 @@ impl View {
 
     /// [`Self::rebalance`] that also evens out each broker's cores, and moves large shards off brokers with over 110 %
     /// of their share of the bytes, or over nine tenths of their capacity.
-    #[doc(hidden)]
     pub fn rebalance_with(&self, sizes: &Sizes) -> Rebalance {
         let (mut balancer, mut streams) = self.balance_brokers(sizes);
         for round in 1..=SLOT_ROUNDS {
@@ -84,7 +81,6 @@ impl View {
     }
 
     /// Whether the broker is gone, draining, stopping or has a stalled disk, but is not being decommissioned.
-    #[doc(hidden)]
     pub fn is_away(&self, node: &NodeId) -> bool {
         let is_stalled = |live: &Live| !live.disks.stalled_cores.is_empty();
         self.stays(node)
@@ -94,7 +90,6 @@ impl View {
     /// Whether the shard has a majority without the brokers that are away, which every step of a move needs.
     /// A full disk cannot make up for such a broker, since it does not catch up. Full disks alone stop no move, which is
     /// their remedy.
-    #[doc(hidden)]
     pub fn can_move<'n>(
         &self,
         id: &ShardId,

@@ -139,17 +139,9 @@ impl View {
     }
 
     /// Returns the etcd write that removes a stream or cache. Unless `is_fenced`, no broker has to confirm the removal.
-    pub fn removal(&self, name: &Name, is_fenced: bool) -> Step {
-        self.removal_keeping(name, is_fenced, None)
-    }
-
-    /// Like [`Self::removal`]. With `kept`, the name's shard keys and logs stay for a grace period.
-    pub fn removal_keeping(&self, name: &Name, is_fenced: bool, kept: Option<&Kept>) -> Step {
-        self.removal_ending_at(name, is_fenced, kept, None)
-    }
-
-    /// Like [`Self::removal_keeping`]. `end` is the highest log end offset of the name, if every leader has told its own.
-    pub fn removal_ending_at(
+    /// With `kept`, the name's shard keys and logs stay for a grace period. `end` is the highest log end offset of the
+    /// name, if every leader has told its own.
+    pub fn removal(
         &self,
         name: &Name,
         is_fenced: bool,
@@ -271,7 +263,7 @@ mod tests {
             list(in_sync, replica),
         );
         put(&mut view, format!("shard/{NAME}/00000"), state);
-        let step = view.removal(&Name::parse(NAME).unwrap(), true);
+        let step = view.removal(&Name::parse(NAME).unwrap(), true, None, None);
         let Change::Put { value, .. } = &step.changes[1] else {
             panic!("{step:?}");
         };

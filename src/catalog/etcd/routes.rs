@@ -62,10 +62,6 @@ impl View {
                 .map(|(id, tenant)| (id.clone(), tenant.policy()))
                 .filter(|(_, policy)| *policy != TenantPolicy::default())
                 .collect(),
-            trust_options: (self.tenants.iter())
-                .map(|(id, tenant)| (id.clone(), tenant.issuer_options.clone()))
-                .filter(|(_, options)| !options.is_empty())
-                .collect(),
             cluster: self
                 .cluster
                 .as_ref()

@@ -399,6 +399,7 @@ impl TenantKeys {
             is_operator: self.operator,
             revoked: self.revoked.clone(),
             trust: self.trust.clone(),
+            issuer_options: self.issuer_options.clone(),
         }
     }
 }

@@ -250,7 +250,6 @@ impl View {
 
     /// The highest revision among the view's keys, leaving out those that expire with an etcd lease. Unlike
     /// [`Self::revision`], it does not rise when other users of the same etcd write their keys.
-    #[doc(hidden)]
     pub fn last_change(&self) -> Revision {
         fn newest<K, T>(map: &BTreeMap<K, Versioned<T>>) -> Revision {
             map.values().map(|it| it.revision).max().unwrap_or(0)

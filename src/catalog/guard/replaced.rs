@@ -54,7 +54,7 @@ impl PeerDirectories {
 pub enum DirectoryAnswer {
     Remembered,
     KnowsAnother,
-    /// The peer takes no announcement, for example because it runs an older release.
+    /// The peer takes no announcement, for example because it is of another implementation.
     Refused,
     Silent,
 }

@@ -10,7 +10,7 @@ use felix_uring_catalog::etcd::view::View;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::NodeId;
 
-use super::format::{BrokerFacts, Gap, full_access_digest};
+use super::format::{BrokerFacts, Gap, access_digest};
 use super::{Result, Selection};
 use crate::remote::cluster::Cluster;
 use crate::remote::workers::{Pool, RETRY_PAUSE};
@@ -38,7 +38,7 @@ impl Survey {
                 let facts = worker
                     .link(cluster, node)
                     .and_then(|it| it.inquire(&anywhere));
-                Ok(facts.ok().flatten().map(|facts| (node.clone(), facts)))
+                Ok(facts.ok().map(|facts| (node.clone(), facts)))
             })?;
             let brokers = BTreeMap::from_iter(answers.into_iter().flatten());
             let view = cluster.reload()?;
@@ -101,7 +101,7 @@ fn differences(view: &View, selection: &Selection, node: &NodeId, facts: &Broker
     {
         let (key, expected) = (
             Key::Tenant(id.clone()),
-            full_access_digest(&tenant.keys, &tenant.policy(), &tenant.issuer_options),
+            access_digest(&tenant.keys, &tenant.policy()),
         );
         if facts
             .access

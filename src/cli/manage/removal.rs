@@ -145,7 +145,7 @@ impl<'a> Remover<'a> {
     }
 
     fn declared(&self, view: &View, name: &Name, spec: &Spec) -> Result<Plan> {
-        let step = |kept, end| vec![view.removal_ending_at(name, !self.accept_loss, kept, end)];
+        let step = |kept, end| vec![view.removal(name, !self.accept_loss, kept, end)];
         if view.restoring(name).is_some() {
             return Ok(Plan::new(
                 format!("abandon the restore of {name}"),

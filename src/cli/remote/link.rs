@@ -62,7 +62,6 @@ pub(crate) struct Link {
     next_id: u64,
     /// Requests that have had no answer, or a refusal.
     unanswered: usize,
-    last_refusal: Option<ErrorCode>,
 }
 
 /// One log of a shard at a generation.
@@ -302,7 +301,6 @@ impl Link {
             answers,
             next_id: 1,
             unanswered: 0,
-            last_refusal: None,
         }
     }
 
@@ -398,7 +396,6 @@ impl Link {
                 Text::shortened("its answer does not decode"),
             ),
         };
-        self.last_refusal = Some(code);
         let text = format!(
             "{}: {}",
             self.node,
@@ -428,8 +425,8 @@ impl Link {
         self.receive()
     }
 
-    /// Asks the core that holds, or would hold, the shard. `None` from a release that does not know the question.
-    pub(crate) fn inquire<T: Inquiry>(&mut self, shard: &ShardId) -> Attempt<Option<T>> {
+    /// Asks the core that holds, or would hold, the shard.
+    pub(crate) fn inquire<T: Inquiry>(&mut self, shard: &ShardId) -> Attempt<T> {
         self.inquire_within(shard, ANSWER_TIMEOUT)
     }
 
@@ -437,15 +434,11 @@ impl Link {
         &mut self,
         shard: &ShardId,
         timeout: Duration,
-    ) -> Attempt<Option<T>> {
-        self.last_refusal = None;
+    ) -> Attempt<T> {
         let at = LogAt::main(shard, Generation(0));
         self.send(at, BackupOp::Route, 0, T::ARGUMENT, Bytes::new())?;
-        match self.receive_within(timeout) {
-            Ok(answer) => Ok(serde_json::from_slice(&answer.data).ok()),
-            Err(_) if self.last_refusal == Some(ErrorCode::StaleRoute) => Ok(None),
-            Err(fault) => Err(fault),
-        }
+        let answer = self.receive_within(timeout)?;
+        serde_json::from_slice(&answer.data).map_err(|error| lost(self.node.as_str(), &error))
     }
 
     /// Whether the link can be used for another task.

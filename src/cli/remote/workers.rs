@@ -177,7 +177,7 @@ impl Pool {
             if room.is_err() {
                 locked(&silent).insert(leader.clone());
             }
-            Some(room.ok()??.stored_bytes)
+            Some(room.ok()?.stored_bytes)
         };
         let ask = |worker: &mut Worker, shard: &ShardId| {
             let is_small = stored_bytes(worker, shard).is_some_and(|bytes| bytes <= SMALL_BYTES);

@@ -156,7 +156,7 @@ fn explain(
         );
     }
     let time = |claim: &str| format_time(claims[claim].as_f64().unwrap_or(0.0) as u64);
-    let options = catalog.trust_options(tenant);
+    let options = &catalog.policy(tenant).issuer_options;
     let audience_claim = issuer.map_or("aud", |issuer| options.of(&issuer.url).audience_claim());
     let why = match (denial, issuer) {
         (Denial::MissingClaim, _) if token.is_security_event() => {

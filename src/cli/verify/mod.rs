@@ -27,7 +27,7 @@ pub(super) const HELP: &str = "Examples:\n  \
     felix-uring cluster verify stream/t1/default/orders --config broker.toml --rate 200MiB --json\n\n\
     Exit status:\n  \
     0  all replicas were compared, and are equal\n  \
-    1  a replica was not compared: it lags, or its broker runs an older release\n  \
+    1  a replica was not compared: it lags, or its broker is of another implementation\n  \
     2  usage or configuration\n  \
     3  a broker or etcd does not answer\n  \
     4  the certificate was refused\n  \

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use felix_uring_catalog::auth::key_ring::KeyRing;
 use felix_uring_catalog::guard::Limits;
@@ -15,18 +15,8 @@ use felix_uring_machines::client_session::Isolation;
 /// One for the cores of a broker.
 #[derive(Debug, Default)]
 pub struct SharedAgreement {
-    #[deprecated(since = "0.6.0", note = "a broker does not set it")]
-    pub grace: OnceLock<Duration>,
     /// The settings `retention-bytes` and `retention-age-s`, which `/status` shows.
     pub default_retention: OnceLock<Limits>,
-    #[deprecated(since = "0.6.0", note = "a broker does not set it")]
-    pub streams_outlive_tokens: OnceLock<bool>,
-    #[deprecated(since = "0.6.0", note = "a broker does not set it")]
-    pub defers_group_acks: OnceLock<bool>,
-    #[deprecated(since = "0.6.0", note = "a broker does not set it")]
-    pub replica_linger: OnceLock<Duration>,
-    #[deprecated(since = "0.6.0", note = "a broker does not set it")]
-    pub busy_tenant_percent: OnceLock<u32>,
     /// The keys of identity providers. Core 0 tells it their sources.
     pub keys: Arc<KeyRing>,
     /// When the first core started, and its wall clock then.

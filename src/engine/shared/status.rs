@@ -239,3 +239,33 @@ impl Authority {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// A flattened part that does not decode reads as absent, so this compares what is written again.
+    #[test]
+    fn the_catalog_of_a_broker_of_0_7_is_read_whole() {
+        let of_file = json!({
+            "path": "c", "version": 3, "max_generation": 2, "nodes": 3, "streams": 1, "caches": 0, "shards_led": 1,
+        });
+        let of_member = json!({
+            "storage": "00000000000000ab", "revision": 9, "served_revision": 8, "planner": "a",
+            "trouble": null, "trouble_for_s": null, "attention_total": 1,
+            "held_back": [{ "node": "b", "shards": 2, "reason": "has failed", "left_s": 5 }],
+            "attention": [{
+                "shard": null, "cause": "a_cause", "last_leader": null, "in_sync": [], "detail": "d", "remedy": "r",
+            }],
+        });
+        let mut on_etcd = of_file.clone();
+        let fields = of_member.as_object().unwrap().clone();
+        on_etcd.as_object_mut().unwrap().extend(fields);
+        for catalog in [of_file, on_etcd] {
+            let read: CatalogStatus = serde_json::from_value(catalog.clone()).unwrap();
+            assert_eq!(json!(read), catalog);
+        }
+    }
+}

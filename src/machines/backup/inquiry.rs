@@ -6,7 +6,6 @@ use std::ops::Range;
 
 use felix_uring_catalog::etcd::import::{spec_of, tenant_keys};
 use felix_uring_catalog::etcd::values::PublicKey;
-use felix_uring_catalog::issuer_options::TrustOptions;
 use felix_uring_catalog::{Catalog, TenantPolicy};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -73,20 +72,12 @@ pub fn access_digest(keys: &[PublicKey], policy: &TenantPolicy) -> u64 {
     let mut keys = Vec::from_iter(keys.iter().map(|it| &it.x));
     keys.sort();
     let access = json!([keys, policy.is_suspended, policy.revoked, policy.trust]);
-    digest(&[access.to_string().as_bytes()])
-}
-
-/// [`access_digest`] with the issuers' options. Without any it is the same, as brokers of 0.3.0 report it.
-pub fn full_access_digest(
-    keys: &[PublicKey],
-    policy: &TenantPolicy,
-    options: &TrustOptions,
-) -> u64 {
-    let base = access_digest(keys, policy);
-    if options.is_empty() {
+    let base = digest(&[access.to_string().as_bytes()]);
+    // Brokers and commands of different releases compare this digest, so its two steps must stay.
+    if policy.issuer_options.is_empty() {
         return base;
     }
-    digest(&[json!([base, options]).to_string().as_bytes()])
+    digest(&[json!([base, policy.issuer_options]).to_string().as_bytes()])
 }
 
 /// Shows whether two catalogs admit the same tokens and keep the same records. The order of their tables plays no part.
@@ -104,7 +95,7 @@ impl CatalogDigests {
             let id = tenant.id.as_str();
             let policy = catalog.policy(id);
             let keys = tenant_keys(&tenant.keys);
-            let access = full_access_digest(&keys, policy, catalog.trust_options(id)).to_be_bytes();
+            let access = access_digest(&keys, policy).to_be_bytes();
             digests.access ^= digest(&[id.as_bytes(), &access, &[policy.is_operator.into()]]);
         }
         for stream in catalog.streams() {

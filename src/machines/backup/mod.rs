@@ -16,9 +16,7 @@ mod tests;
 pub use block::{BLOCK_BYTES, BLOCK_RECORDS, Block, encode_batch};
 pub use data_file::{DataFile, FileReader, FileWriter};
 pub use footprint::{Footprint, FootprintMeter};
-pub use inquiry::{
-    BrokerFacts, CatalogDigests, Inquiry, ShardRoom, access_digest, full_access_digest,
-};
+pub use inquiry::{BrokerFacts, CatalogDigests, Inquiry, ShardRoom, access_digest};
 pub use manifest::{Gap, Manifest, Notes, SavedLog, SavedShard, log_directory, totals};
 pub use pins::{Pins, UNPINNED};
 pub use rebase::{TimeLimit, rebase_groups};

@@ -102,7 +102,6 @@ pub(super) fn gather(
 
 /// A warning for each setting about the catalog that a variable takes from the configuration file. The commands read the
 /// same variables, so a shell may have them for another cluster.
-#[doc(hidden)]
 pub fn overridden_catalog(args: &ServeArgs, environment: &[(String, String)]) -> Vec<String> {
     let mut others = environment.to_vec();
     others.retain(|(variable, _)| !variable.starts_with("FELIX_CATALOG"));

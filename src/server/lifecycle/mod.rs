@@ -17,5 +17,4 @@ mod signals;
 mod watch;
 
 pub use serve::{ServeError, ServeSummary, serve};
-#[doc(hidden)]
 pub use serve::{catalog_snapshot, check_demands, preflight_report};

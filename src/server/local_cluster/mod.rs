@@ -19,7 +19,6 @@ mod spec;
 pub use error::ClusterError;
 pub use etcd::{EtcdMember, EtcdSpec, LocalEtcd};
 pub use launch::Cluster;
-#[doc(hidden)]
 pub use launch::data_permissions;
 pub use node::{BrokerNode, NodeExit};
 pub use pki::{Authority, NodeCertificates, PkiError, open_or_create_signing_key};

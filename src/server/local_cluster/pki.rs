@@ -112,7 +112,6 @@ impl Authority {
 
     /// For each broker that has a certificate for clients in `NODE/` below this directory, the names that it was given
     /// beside the usual ones.
-    #[doc(hidden)]
     pub fn given_names(&self) -> Result<BTreeMap<String, Vec<String>>, PkiError> {
         let entries = self.dir.read_dir().map_err(file_error(&self.dir))?;
         let given = entries.flatten().filter_map(|entry| {

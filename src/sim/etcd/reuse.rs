@@ -24,7 +24,7 @@ impl Env {
     pub(crate) fn remove_name(&mut self, shard: usize) -> Spec {
         let name = self.name_of(shard);
         let spec = Spec::clone(&self.etcd.view.specs[&name]);
-        self.write_store(&[self.etcd.view.removal(&name, true)]);
+        self.write_store(&[self.etcd.view.removal(&name, true, None, None)]);
         spec
     }
 

@@ -17,7 +17,6 @@ use crate::etcd::values::Id;
 impl Member {
     /// Withdraws this broker's replicas of `shards`. Call it before the first `Member::poll`. Once the broker has
     /// registered, the withdrawals are stored in etcd and need not be repeated after a restart.
-    #[doc(hidden)]
     pub fn disown(&mut self, shards: BTreeSet<ShardId>) {
         self.disowned = shards;
     }

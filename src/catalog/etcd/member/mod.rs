@@ -205,7 +205,6 @@ impl Member {
     }
 
     /// Whether the view has a change, such as a new leader, broker or tenant, that is due to be sent to the cores.
-    #[doc(hidden)]
     pub fn has_news(&self) -> bool {
         self.routes_changed
     }
@@ -248,7 +247,6 @@ impl Member {
     }
 
     /// If this broker is the planner: the brokers that wait to lead their shards again, and why.
-    #[doc(hidden)]
     pub fn held_back(&self) -> &[HeldBack] {
         if self.is_planner() {
             self.planner.held_back()
@@ -258,19 +256,16 @@ impl Member {
     }
 
     /// Sets the pace of each core's disk. It does not come as a notice, because a stalled disk may block its core.
-    #[doc(hidden)]
     pub fn set_paces(&mut self, paces: Vec<DiskPace>) {
         self.paces = paces;
     }
 
     /// Sets whether the other brokers have outvoted this one's wall clock.
-    #[doc(hidden)]
     pub fn set_wrong_clock(&mut self, has_wrong_clock: bool) {
         self.disks.has_wrong_clock = has_wrong_clock;
     }
 
     /// Sets whether this process has some shard on another core than the catalog names, as it does after a rebalance.
-    #[doc(hidden)]
     pub fn set_outdated_cores(&mut self, has_outdated_cores: bool) {
         self.has_outdated_cores = has_outdated_cores;
     }

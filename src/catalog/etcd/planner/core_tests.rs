@@ -164,7 +164,7 @@ fn a_name_that_is_used_again_keeps_its_cores() {
     store.create("s", 20, 2);
     let first = cores(&store);
     for shards in [5, 30] {
-        store.apply(store.0.removal(&name("s"), false));
+        store.apply(store.0.removal(&name("s"), false, None, None));
         assert_eq!(cores(&store), first);
         store.create(&format!("other-{shards}"), 7, 2);
         store.create("s", shards, 2);

@@ -34,7 +34,6 @@ const BATCH_SHARDS: usize = 2048;
 /// The default of `return_after_s` that releases up to 0.4.0 stored with every cluster.
 const OLD_RETURN_AFTER_S: u64 = 300;
 
-#[doc(hidden)]
 impl PlannerLimits {
     /// `None` if the planner moves no leader that could stay.
     pub fn return_after(&self) -> Option<Duration> {
@@ -393,7 +392,6 @@ impl View {
     }
 
     /// How many shards the planner has yet to hand over to spread the leaders of the brokers that are away.
-    #[doc(hidden)]
     pub fn uneven_stand_ins(&self) -> usize {
         if !self.relieves_leaders() {
             return 0;

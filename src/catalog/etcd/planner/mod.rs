@@ -32,7 +32,6 @@ use super::values::MAX_SHARDS;
 use super::values::{Intent, Spec};
 use super::view::{Versioned, View};
 use crate::Consistency;
-#[doc(hidden)]
 pub use held_back::HeldBack;
 use leaders::Leaders;
 use moves::{Moves, Timers};

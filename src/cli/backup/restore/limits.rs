@@ -354,7 +354,7 @@ impl Restore<'_> {
             // A broker that has just died gets no replica once its registration has expired.
             rooms.push(match view.is_absent(node) {
                 true => None,
-                false => worker.link(self.cluster, node)?.inquire(&upload.target)?,
+                false => Some(worker.link(self.cluster, node)?.inquire(&upload.target)?),
             });
         }
         Ok(rooms)

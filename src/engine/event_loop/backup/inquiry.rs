@@ -1,7 +1,7 @@
 //! Answers the backup commands' questions about this broker.
 
 use felix_uring_catalog::etcd::import::tenant_keys;
-use felix_uring_machines::backup::{BrokerFacts, ShardRoom, full_access_digest};
+use felix_uring_machines::backup::{BrokerFacts, ShardRoom, access_digest};
 use felix_uring_machines::replication::types::logs_of;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardId;
@@ -27,10 +27,9 @@ pub(super) fn facts(cx: &Context<impl Host>) -> BrokerFacts {
     let names = catalog.sharded().iter().map(|it| Name::of(&it.shard_id(0)));
     facts.names = names.map(|it| it.to_string()).collect();
     for tenant in catalog.tenants() {
-        let digest = full_access_digest(
+        let digest = access_digest(
             &tenant_keys(&tenant.keys),
             catalog.policy(tenant.id.as_str()),
-            catalog.trust_options(tenant.id.as_str()),
         );
         facts.access.insert(tenant.id.to_string(), digest);
     }

@@ -303,7 +303,7 @@ fn a_rebalance_fills_new_cores_also_for_the_next_use_of_the_name() {
     assert_eq!(model.rebalance(), 0);
 
     let digest = model.routes(&node(0)).catalog().digest_of_cores(12);
-    model.apply(model.view.removal(&name(0), false));
+    model.apply(model.view.removal(&name(0), false, None, None));
     model.declare(&name(0), 12, 3, Origin::Created);
     assert_eq!(model.cores(&node(0))[0], [1; 12]);
     assert_eq!(model.routes(&node(0)).catalog().digest_of_cores(12), digest);

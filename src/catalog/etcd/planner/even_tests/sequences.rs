@@ -108,7 +108,8 @@ impl Run {
             Change::Declare(origin) => self.declare(origin),
             Change::Remove => {
                 let names = Vec::from_iter(self.model.view.specs.keys());
-                let removal = (self.model.view).removal(names.choose(&mut self.random)?, false);
+                let removal =
+                    (self.model.view).removal(names.choose(&mut self.random)?, false, None, None);
                 self.model.apply(removal);
             }
             Change::Kill => self.lose_broker(Model::kill)?,
