@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use felix_uring_protocol::host_port::HostPort;
 use felix_uring_protocol::ids::{
-    Generation, Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId,
+    Generation, Name, Namespace, NodeId, ShardId, ShardKind, StreamName, TenantId,
 };
 use felix_uring_protocol::wire::routing::Routing;
 
@@ -17,6 +17,7 @@ use super::etcd::view::View;
 use super::fault::CatalogError;
 use super::policy::TenantPolicy;
 use super::queue::QueueSettings;
+use super::queue::index_queues;
 
 /// A node's index in [`Catalog::nodes`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -286,5 +287,20 @@ impl Catalog {
     pub fn max_replicas(&self) -> u16 {
         let shards = self.sharded.iter().flat_map(|s| s.assignments.iter());
         shards.map(|a| a.replicas.len() as u16).max().unwrap_or(1)
+    }
+
+    /// Keeps this broker from leading these shards.
+    pub fn withhold<'a>(&mut self, shards: impl Iterator<Item = &'a ShardId>) {
+        self.withheld.extend(shards.cloned());
+    }
+
+    /// A copy of this catalog without routes to these streams and caches.
+    pub fn without(&self, names: &BTreeSet<&Name>) -> Self {
+        let mut catalog = self.clone();
+        catalog
+            .sharded
+            .retain(|spec| !names.contains(&Name::of(&spec.shard_id(0))));
+        catalog.queue_index = index_queues(&catalog.sharded);
+        catalog
     }
 }

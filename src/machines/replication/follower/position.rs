@@ -173,7 +173,7 @@ mod tests {
         assert_eq!(highest_start(&with_commit(5, newest(2, 10, 10)), 0), 4);
         assert_eq!(highest_start(&with_commit(15, None), 0), 14);
         assert_eq!(
-            highest_start(&with_commit(50, None)),
+            highest_start(&with_commit(50, None), 0),
             19,
             "something is always compared"
         );
