@@ -8,7 +8,6 @@ use super::policy::{TenantPolicy, format_time};
 use super::queue::QueueSettings;
 
 /// Returns one line for each difference. Tenants' keys and policies come first, as only the first lines are logged.
-#[doc(hidden)]
 pub fn describe_changes(old: &Catalog, new: &Catalog) -> Vec<String> {
     let mut lines = Vec::new();
     for tenant in new.tenants() {

@@ -3,11 +3,12 @@
 //! Invariant: a shard keeps its first core for the life of the process, since its logs are open there.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{CoreId, NodeId, ShardId};
 use felix_uring_protocol::limits::MAX_STREAM_SHARDS;
+use parking_lot::Mutex;
 
 use super::NameMap;
 use super::etcd::key::Key;
@@ -21,12 +22,12 @@ type Pins = BTreeMap<Name, Vec<Option<u16>>>;
 
 /// The core of every shard that this process has routed or stored.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct CorePins(Mutex<Pins>);
 
 impl CorePins {
     pub fn get(&self, shard: &ShardId) -> Option<u16> {
         *self
+            .0
             .lock()
             .get(&Name::of(shard))?
             .get(shard.shard as usize)?
@@ -44,7 +45,7 @@ impl CorePins {
 
     /// The numbers of the name's shards that belong to `core`.
     pub fn shards_on(&self, name: &Name, core: u16) -> Vec<u32> {
-        let pins = self.lock();
+        let pins = self.0.lock();
         let shards = (0..).zip(pins.get(name).into_iter().flatten());
         shards
             .filter(|it| *it.1 == Some(core))
@@ -54,22 +55,17 @@ impl CorePins {
 
     /// [`Self::pin`] for `first` and the shards that follow it.
     fn pin_all(&self, first: &ShardId, cores: &mut [u16]) {
-        let (mut pins, from) = (self.lock(), first.shard as usize);
+        let (mut pins, from) = (self.0.lock(), first.shard as usize);
         let pins = pins.entry(Name::of(first)).or_default();
         pins.resize(pins.len().max(from + cores.len()), None);
         for (pin, core) in pins[from..].iter_mut().zip(cores) {
             *core = *pin.get_or_insert(*core);
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, Pins> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Remembers the last table, from which the next one takes what has not changed.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct RouteBuilder {
     last: Option<RouteTable>,
 }

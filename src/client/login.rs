@@ -1,10 +1,10 @@
 //! The `auth` frame that opens every QUIC stream, and the renewal of its token.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use felix_uring_protocol::wire::client::messages::Auth;
+use parking_lot::Mutex;
 
 use crate::{Attempt, encode};
 
@@ -55,16 +55,12 @@ impl Login {
         })))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn renew_from(&self, source: Source) {
-        self.state().source = Some(source);
+        self.0.lock().source = Some(source);
     }
 
     pub(crate) fn current(&self) -> Token {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         if state.renewed_at.elapsed() >= RENEWAL_PERIOD {
             state.renew();
         }
@@ -73,7 +69,7 @@ impl Login {
 
     /// Waits until the token with this serial is replaced. False if it never can be.
     pub(crate) async fn wait_for_other_than(&self, serial: u64) -> bool {
-        let has_source = self.state().source.is_some();
+        let has_source = self.0.lock().source.is_some();
         while has_source && self.current().serial == serial {
             tokio::time::sleep(RENEWAL_PERIOD).await;
         }

@@ -3,10 +3,9 @@
 //!
 //! This package is internal to `felix-uring`, which exports what users need of it. It may change in any release.
 
-#![warn(missing_docs, unreachable_pub)]
+#![warn(unreachable_pub)]
 
 /// Implements methods by calling those of the same name on a field.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! delegate {
     (to $field:ident; $(fn $name:ident(&self $(, $arg:ident: $ty:ty)*) $(-> $ret:ty)?;)+) => {
@@ -17,13 +16,8 @@ macro_rules! delegate {
     };
 }
 
-#[doc(hidden)]
 pub mod event_loop;
-#[doc(hidden)]
 pub mod metrics;
-#[doc(hidden)]
 pub mod shared;
-#[doc(hidden)]
 pub mod throttle;
-#[doc(hidden)]
 pub mod transport;

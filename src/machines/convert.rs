@@ -79,7 +79,6 @@ pub fn answer_of(message: Message) -> Result<(CorrelationId, Answer<PeerReply>),
 }
 
 /// The result that a lone publish would have had in place of a run's entry; `None` if the entry is stored.
-#[doc(hidden)]
 pub fn failure_of_entry(outcome: &EntryOutcome) -> Option<SendResult<PeerReply>> {
     Some(match outcome {
         EntryOutcome::Stored { .. } => return None,

@@ -15,7 +15,6 @@ const FULL_RECORDS: u64 = 16_384;
 
 /// The data of an answer to `FetchForm::Digest`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RangeDigest {
     pub payload_bytes: u64,
     /// Of the payloads, and of each record's role as a commit or in a producer's batch.

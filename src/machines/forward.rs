@@ -174,7 +174,6 @@ impl Forward {
     }
 
     /// Whether no attempt is in flight, and a further one is planned.
-    #[doc(hidden)]
     pub fn is_waiting(&self) -> bool {
         matches!(self.phase, Phase::Waiting { .. })
     }

@@ -86,7 +86,6 @@ impl OrderChain {
     }
 
     /// Whether a new request on route `way` may be sent at once.
-    #[doc(hidden)]
     #[inline]
     pub fn is_open_to(&self, way: u64) -> bool {
         // All requests in flight must use the same route.
@@ -95,7 +94,6 @@ impl OrderChain {
     }
 
     /// Gives the request identified by `token` another token. Its place in the chain stays.
-    #[doc(hidden)]
     pub fn rename(&mut self, token: u64, new_token: u64) {
         if let Some(at) = self.position(token) {
             self.entries[at].token = new_token;

@@ -24,7 +24,6 @@ const READS_WEIGHT: u32 = 12;
 pub const BACKGROUND: (Tenant, Activity) = (Tenant::NONE, Activity::Scanning);
 const BACKGROUND_WEIGHT: u32 = 2;
 /// The class that sends lagging followers their backlog. It has the weight of backups.
-#[doc(hidden)]
 pub const CATCH_UP: (Tenant, Activity) = (Tenant::NONE, Activity::Delivering);
 /// The time charged per byte from or to a client, for encryption and system calls, which are not timed per tenant.
 const NANOS_PER_BYTE: u64 = 2;

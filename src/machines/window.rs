@@ -35,7 +35,6 @@ pub struct Start {
 }
 
 impl Start {
-    #[doc(hidden)]
     #[inline]
     pub fn at(self) -> MonoTime {
         self.at

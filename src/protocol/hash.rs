@@ -10,7 +10,6 @@ pub struct NameHasher(u64);
 
 /// A map whose keys come from the catalog, and so need no collision-resistant hash.
 pub type NameMap<K, V> = HashMap<K, V, BuildHasherDefault<NameHasher>>;
-#[doc(hidden)]
 pub type NameSet<K> = std::collections::HashSet<K, BuildHasherDefault<NameHasher>>;
 
 impl NameHasher {

@@ -3,32 +3,20 @@
 //!
 //! This package is internal to `felix-uring`, which exports what users need of it. It may change in any release.
 
-#![warn(missing_docs, unreachable_pub)]
+#![warn(unreachable_pub)]
 
-#[doc(hidden)]
 pub mod admin;
-#[doc(hidden)]
 pub mod config;
-#[doc(hidden)]
 pub mod deployment;
-#[doc(hidden)]
 pub mod dump;
-#[doc(hidden)]
 pub mod etcd;
-#[doc(hidden)]
 pub mod host;
-#[doc(hidden)]
 pub mod key_fetch;
-#[doc(hidden)]
 pub mod lifecycle;
-#[doc(hidden)]
 pub mod local_cluster;
-#[doc(hidden)]
 pub mod logging;
-#[doc(hidden)]
 pub mod preflight;
-#[doc(hidden)]
 pub mod quic;
-#[doc(hidden)]
 pub mod race;
+#[warn(missing_docs)]
 pub mod tls;

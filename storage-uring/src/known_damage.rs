@@ -4,8 +4,10 @@
 //! The lock is never held during I/O. Only reads that fail, and a core's periodic tick, take it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::datadir::DataDir;
 use crate::recovery::{FileSource, Window};
@@ -82,7 +84,7 @@ pub(crate) struct KnownDamage(Mutex<State>);
 
 impl KnownDamage {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn on_failed_read(&self, segment: SegmentId) {

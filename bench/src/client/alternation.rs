@@ -3,8 +3,10 @@
 //! A load sends for [`TURN`], waits for its batches in flight, and pauses. As in chess, each load has a clock that runs
 //! only during its own turns, and by which its warm-up, duration and latencies are measured.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// How long a load sends in one turn. A virtual machine's speed changes within tenths of a second.
 pub(super) const TURN: Duration = Duration::from_millis(50);
@@ -90,7 +92,7 @@ impl Seat {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     fn update(&self, now: Instant, change: impl FnOnce(&mut Side)) {

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 
 #[derive(Debug)]
 pub(crate) struct ConnectionTokens {
@@ -80,7 +80,7 @@ impl ConnectionTokens {
 
     /// The present token of a connection.
     pub(super) fn of(&self, connection: usize) -> String {
-        let mut list = self.list.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut list = self.list.lock();
         // Thousands of connections ask, so the file is read again only after a change.
         let changed = self
             .file

@@ -1,34 +1,33 @@
 //! Tracks the longest time between two successful operations on each shard.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// For each shard: the time of its last successful operation, and the longest gap between two.
 #[derive(Debug, Default)]
 pub(crate) struct Gaps(Mutex<BTreeMap<u32, (Instant, Duration)>>);
 
 impl Gaps {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u32, (Instant, Duration)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn note(&self, shard: u32, now: Instant) {
-        let mut shards = self.lock();
+        let mut shards = self.0.lock();
         let (last, longest) = shards.entry(shard).or_insert((now, Duration::ZERO));
         (*last, *longest) = (now, (now - *last).max(*longest));
     }
 
     /// How many shards have had a successful operation since `then`.
     pub(crate) fn moved_since(&self, then: Instant) -> usize {
-        self.lock()
+        self.0
+            .lock()
             .values()
             .filter(|(last, _)| *last > then)
             .count()
     }
 
     pub(crate) fn longest(&self) -> Duration {
-        self.lock()
+        self.0
+            .lock()
             .values()
             .map(|(_, longest)| *longest)
             .max()

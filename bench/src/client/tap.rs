@@ -1,7 +1,8 @@
 //! What a load has had acknowledged so far, for the threads that watch a long run while it goes on.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::meter::Latency;
 use crate::verify::{Checkpoint, Ledger};
@@ -47,10 +48,6 @@ pub(crate) struct Interval {
     pub latency: Latency,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Tap {
     pub(crate) fn new(shards: Vec<StreamShard>) -> Self {
         Self {
@@ -71,7 +68,7 @@ impl Tap {
 
     pub(super) fn on_acked(&self, records: u64, latency_ns: u64) {
         if let Some(interval) = &self.interval {
-            let mut interval = lock(interval);
+            let mut interval = interval.lock();
             interval.records += records;
             interval.latency.record(latency_ns);
         }
@@ -79,7 +76,7 @@ impl Tap {
 
     /// Takes over the offsets that one thread of the load has had acknowledged.
     pub(super) fn note_offsets(&self, ledger: &Ledger) {
-        for (acked, known) in lock(&self.acked).iter_mut().zip(ledger.shards()) {
+        for (acked, known) in self.acked.lock().iter_mut().zip(ledger.shards()) {
             acked.first = acked.first.into_iter().chain(known.first_offset).min();
             acked.tail = acked.tail.max(known.end_offset);
         }
@@ -88,7 +85,7 @@ impl Tap {
     /// Passes the outcomes in `ledger` to the verifier, so that they need not be kept.
     pub(super) fn checkpoint(&self, ledger: &mut Ledger) {
         let checkpoints = ledger.take_checkpoints();
-        if let Some(verifier) = &*lock(&self.verifier) {
+        if let Some(verifier) = &*self.verifier.lock() {
             // A verifier that has ended needs none.
             let _ = verifier.send(checkpoints);
         }
@@ -97,25 +94,25 @@ impl Tap {
     /// The checkpoints from here on, each time one for every shard. Only one verifier can have them.
     pub(super) fn checkpoints(&self) -> Receiver<Vec<Checkpoint>> {
         let (sender, receiver) = channel();
-        *lock(&self.verifier) = Some(sender);
+        *self.verifier.lock() = Some(sender);
         receiver
     }
 
     /// The lowest offset that was acknowledged in a shard.
     pub(super) fn first_offset(&self, shard: u32) -> Option<u64> {
-        lock(&self.acked)[shard as usize].first
+        self.acked.lock()[shard as usize].first
     }
 
     /// For each shard, the offset after its last acknowledged record.
     pub(crate) fn tails(&self) -> Vec<u64> {
-        lock(&self.acked).iter().map(|acked| acked.tail).collect()
+        self.acked.lock().iter().map(|acked| acked.tail).collect()
     }
 
     /// What was acknowledged since the previous call.
     pub(crate) fn take_interval(&self) -> Interval {
         let mut taken = Interval::default();
         if let Some(interval) = &self.interval {
-            std::mem::swap(&mut *lock(interval), &mut taken);
+            std::mem::swap(&mut *interval.lock(), &mut taken);
         }
         taken
     }

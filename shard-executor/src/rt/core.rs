@@ -3,11 +3,12 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use glommio::{ExecutorJoinHandle, LocalExecutorBuilder, Placement};
+use parking_lot::Mutex;
 
 use super::error::{CoreError, StartError};
 use super::reactor::Reactor;
@@ -106,7 +107,7 @@ impl<R: Send + 'static> CoreHandle<R> {
         let core = self.core;
         let joined = self.join.join();
         joined.map_err(|error| CoreError::from_glommio(core, error))?;
-        let result = self.result.lock().ok().and_then(|mut result| result.take());
+        let result = self.result.lock().take();
         result.ok_or_else(|| CoreError::Executor {
             core,
             cause: "it ended before it was ready".to_owned(),
@@ -132,7 +133,7 @@ where
     let main: CoreMain = Box::new(move || {
         Box::pin(async move {
             let value = make().await;
-            *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
+            *slot.lock() = Some(value);
         })
     });
     let (join, pinned) = start(spec, Arc::clone(&heartbeat), main)?;

@@ -4,11 +4,12 @@
 //! over all.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::jwt::Key;
@@ -114,10 +115,6 @@ pub struct KeyRing {
 }
 
 impl KeyRing {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Rises when keys change.
     #[inline]
     pub(super) fn version(&self) -> u64 {
@@ -125,14 +122,14 @@ impl KeyRing {
     }
 
     pub(super) fn keys(&self, source: &KeySource) -> Arc<[Key]> {
-        let state = self.lock();
+        let state = self.state.lock();
         let good = state.entries.get(source).and_then(|it| it.good.as_ref());
         good.map(|it| Arc::clone(&it.1)).unwrap_or_default()
     }
 
     /// `fetcher` is woken when [`Self::poll_due`] must be called before its next deadline.
     pub fn set_waker(&self, fetcher: Waker) {
-        self.lock().fetcher = Some(fetcher);
+        self.state.lock().fetcher = Some(fetcher);
     }
 
     pub fn on_catalog(&self, catalog: &Catalog) {
@@ -142,7 +139,7 @@ impl KeyRing {
                 sources.entry(source).or_default().insert(algorithms);
             }
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if !state.entries.keys().eq(sources.keys()) {
             state
                 .entries
@@ -156,7 +153,7 @@ impl KeyRing {
 
     /// A token names a key that `source` may have added. True if a fetch will end soon enough to wait for it.
     pub(super) fn want(&self, source: &KeySource) -> bool {
-        let state = &mut *self.lock();
+        let state = &mut *self.state.lock();
         // Without an entry, the caller's core has the catalog earlier than the one that passes it here.
         state.entries.get_mut(source).is_none_or(|entry| {
             if !entry.is_in_flight && !std::mem::replace(&mut entry.is_wanted, true) {
@@ -168,7 +165,7 @@ impl KeyRing {
 
     /// The fetches to start, each of which must end in [`Self::on_fetched`] or [`Self::on_failed`]. Call it every second.
     pub fn poll_due(&self, now: Duration) -> Vec<KeySource> {
-        let state = &mut *self.lock();
+        let state = &mut *self.state.lock();
         state.now = now;
         let in_flight = state.entries.values().filter(|it| it.is_in_flight).count();
         let mut due = Vec::new();
@@ -204,7 +201,7 @@ impl KeyRing {
     /// `ended` is the time of the fetch, if it was made in this run.
     fn insert(&self, fetched: Fetched, ended: Option<Duration>) -> Result<bool, String> {
         let keys: Arc<[Key]> = Key::of_set(&fetched.set)?.into();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(entry) = state.entries.get_mut(&fetched.source) else {
             return Ok(false);
         };
@@ -226,7 +223,7 @@ impl KeyRing {
 
     /// Returns for how many more seconds the last good keys serve.
     pub fn on_failed(&self, source: &KeySource, now: Duration, now_s: u64) -> u64 {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(entry) = state.entries.get_mut(source) else {
             return 0;
         };
@@ -242,7 +239,8 @@ impl KeyRing {
 
     /// How many sources have failed at their last fetch.
     pub fn failing(&self) -> usize {
-        self.lock()
+        self.state
+            .lock()
             .entries
             .values()
             .filter(|entry| entry.is_failing())
@@ -251,7 +249,7 @@ impl KeyRing {
 
     /// The sources whose keys are missing or ageing.
     pub fn troubles(&self, now_s: u64) -> Vec<KeyTrouble> {
-        let state = self.lock();
+        let state = self.state.lock();
         let troubled = state.entries.iter().filter_map(|(source, entry)| {
             Some(KeyTrouble {
                 serves_s: entry.trouble(now_s)?,
@@ -263,14 +261,16 @@ impl KeyRing {
 
     /// Whether a tenant that trusts `source` has no key from it that it accepts.
     pub fn lacks_keys(&self, source: &KeySource) -> bool {
-        self.lock()
+        self.state
+            .lock()
             .entries
             .get(source)
             .is_some_and(|entry| !entry.has_usable_keys())
     }
 
     pub fn to_store(&self) -> Vec<Fetched> {
-        self.lock()
+        self.state
+            .lock()
             .entries
             .values()
             .filter_map(|it| Some(it.good.as_ref()?.0.clone()))

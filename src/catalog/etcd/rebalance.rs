@@ -32,7 +32,6 @@ pub struct Sizes {
 
 /// The changes that make a cluster even.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Rebalance {
     pub goals: Vec<(ShardId, Goal)>,
     /// The writes that give shards other slots.

@@ -7,13 +7,13 @@ use std::fs;
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
 use felix_uring_catalog::policy::{format_time, parse_time};
 use felix_uring_machines::replication::types::logs_of;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::wire::internal::ReplicaLog;
+use parking_lot::Mutex;
 
 use super::files::{
     PARTIAL, create_partial, entries, finish_partial, format_error, io_error, make_dir, sync_dir,
@@ -23,7 +23,6 @@ use super::history::CLOCK_SLACK_S;
 use super::lock::{Lock, Mode, open_or_create};
 use super::{CommandError, Result};
 use crate::owner::ActingAs;
-use crate::remote::cluster::locked;
 
 const MANIFEST_SUFFIX: &str = ".manifest";
 /// The directory of *markers*: an empty file for each file that was found damaged.
@@ -193,7 +192,7 @@ impl Directory {
     }
 
     pub(super) fn is_marked(&self, path: &Path) -> bool {
-        locked(&self.markers).contains(&marker_of(path))
+        self.markers.lock().contains(&marker_of(path))
     }
 
     /// Tells later commands whether a file is damaged. The file itself stays as it is.
@@ -205,11 +204,11 @@ impl Directory {
         let (dir, name) = (self.root.join(DAMAGED), marker_of(path));
         let marker = dir.join(&name);
         let stored = if is_damaged {
-            locked(&self.markers).insert(name);
+            self.markers.lock().insert(name);
             make_dir(&dir)
                 .and_then(|()| open_or_create(&marker).map(drop).map_err(io_error(&marker)))
         } else {
-            locked(&self.markers).remove(&name);
+            self.markers.lock().remove(&name);
             fs::remove_file(&marker).map_err(io_error(&marker))
         };
         if let Err(error) = stored.and_then(|()| sync_dir(&dir)) {

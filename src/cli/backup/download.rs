@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
@@ -19,13 +18,14 @@ use felix_uring_machines::replication::types::logs_of;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{NodeId, ShardId, ShardKind};
 use felix_uring_protocol::wire::internal::{BackupAnswer, BackupOp, ReplicaLog};
+use parking_lot::Mutex;
 use storage_uring::segment_pool::free_bytes;
 
 use super::directory::{Directory, Files};
 use super::files::{LogWriter, check_file};
 use super::format::{Block, DataFile, SavedLog, SavedShard, UNPINNED};
 use super::{CommandError, size};
-use crate::remote::cluster::{Cluster, locked};
+use crate::remote::cluster::Cluster;
 use crate::remote::link::{Link, LogAt};
 use crate::remote::workers::{Attempt, Fault, Worker};
 
@@ -231,7 +231,7 @@ impl LogReader<'_, '_> {
 
     fn is_whole(&self, file: &DataFile) -> bool {
         let (download, path) = (self.download, self.dir.join(file.to_string()));
-        let is_new = locked(&download.checked).insert(path.clone());
+        let is_new = download.checked.lock().insert(path.clone());
         let Some(Err(error)) = is_new.then(|| check_file(&path, *file, false)) else {
             return true;
         };
@@ -262,7 +262,7 @@ impl LogReader<'_, '_> {
         let files = writer.finish()?;
         for path in files.iter().map(|it| self.dir.join(it.to_string())) {
             self.download.directory.mark(&path, false);
-            locked(&self.download.checked).insert(path);
+            self.download.checked.lock().insert(path);
         }
         Ok(is_whole?.then_some(files))
     }

@@ -1,7 +1,7 @@
 //! The cluster that a command reads or writes: its catalog in one form, whether it is a file or etcd.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use felix_uring_catalog::etcd::import;
@@ -10,6 +10,7 @@ use felix_uring_catalog::etcd::values::ClusterState;
 use felix_uring_catalog::etcd::view::View;
 use felix_uring_catalog::{Catalog, CatalogFile};
 use felix_uring_server::config::{CatalogSource, PeerArgs};
+use parking_lot::Mutex;
 
 use super::link::Dialler;
 use super::{CommandError, Result, now_s};
@@ -27,10 +28,6 @@ pub(crate) struct Cluster {
     pub source: Source,
     pub dialler: Dialler,
     latest: Mutex<(Instant, Arc<View>)>,
-}
-
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The catalog as it would be after an import into etcd.
@@ -51,7 +48,7 @@ pub(crate) fn view_of(catalog: &Catalog) -> View {
 impl Source {
     fn load(&self) -> Result<Arc<View>> {
         match self {
-            Self::Etcd(etcd) => locked(etcd).view().and_then(|view| {
+            Self::Etcd(etcd) => etcd.lock().view().and_then(|view| {
                 match view.cluster.as_ref().map(|it| it.state) {
                     // A name that has not been written back yet would pass for a removed one.
                     Some(state @ ClusterState::Recovering) => {
@@ -86,12 +83,12 @@ impl Cluster {
 
     /// The catalog as it was last read.
     pub(crate) fn view(&self) -> Arc<View> {
-        Arc::clone(&locked(&self.latest).1)
+        Arc::clone(&self.latest.lock().1)
     }
 
     /// Reads the catalog again. If that fails the last one stays, as it does for the brokers.
     pub(crate) fn refresh(&self) {
-        let mut latest = locked(&self.latest);
+        let mut latest = self.latest.lock();
         if latest.0.elapsed() >= REFRESH_INTERVAL {
             let view = self.source.load().unwrap_or_else(|_| Arc::clone(&latest.1));
             *latest = (Instant::now(), view);
@@ -101,7 +98,7 @@ impl Cluster {
     /// Reads the catalog again, and fails if it cannot.
     pub(crate) fn reload(&self) -> Result<Arc<View>> {
         let view = self.source.load()?;
-        *locked(&self.latest) = (Instant::now(), Arc::clone(&view));
+        *self.latest.lock() = (Instant::now(), Arc::clone(&view));
         Ok(view)
     }
 }

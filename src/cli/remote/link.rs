@@ -4,7 +4,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::error::Error;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,13 +18,13 @@ use felix_uring_protocol::wire::internal::{
 };
 use felix_uring_server::race::first_success;
 use felix_uring_server::tls::PeerTls;
+use parking_lot::Mutex;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::cluster::locked;
 use super::workers::{Attempt, Fault};
 use super::{CommandError, Exit};
 
@@ -120,7 +120,7 @@ impl Dialler {
 
     fn endpoint(&self, remote: SocketAddr) -> AnyResult<Endpoint> {
         let local = any_local(remote.is_ipv4());
-        match locked(&self.endpoints).entry(local) {
+        match self.endpoints.lock().entry(local) {
             Entry::Occupied(known) => Ok(known.get().clone()),
             Entry::Vacant(place) => {
                 let endpoint = endpoint_for(remote, RECEIVE_BUFFER_BYTES)?;
@@ -152,7 +152,7 @@ impl Dialler {
         let attempt = async |remote: SocketAddr| {
             self.connect(node, remote).await.map_err(|error| {
                 // The next attempt gets another source port, in case the network drops only this flow.
-                locked(&self.endpoints).remove(&any_local(remote.is_ipv4()));
+                self.endpoints.lock().remove(&any_local(remote.is_ipv4()));
                 lost(&peer, &*error)
             })
         };

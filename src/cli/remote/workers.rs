@@ -5,15 +5,16 @@
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::RecvTimeoutError;
 use felix_uring_machines::backup::{Block, ShardRoom};
 use felix_uring_protocol::ids::{NodeId, ShardId};
+use parking_lot::Mutex;
 
-use super::cluster::{Cluster, locked};
+use super::cluster::Cluster;
 use super::link::{Greeted, Link};
 use super::progress::ProgressLine;
 use super::{CommandError, Exit, Result};
@@ -168,14 +169,14 @@ impl Pool {
         let silent = Mutex::new(BTreeSet::new());
         let stored_bytes = |worker: &mut Worker, shard: &ShardId| {
             let leader = &view.shards.get(shard)?.leader.node;
-            if locked(&silent).contains(leader) {
+            if silent.lock().contains(leader) {
                 return None;
             }
             let room = worker
                 .link(cluster, leader)
                 .and_then(|link| link.inquire_within::<ShardRoom>(shard, SIZE_TIMEOUT));
             if room.is_err() {
-                locked(&silent).insert(leader.clone());
+                silent.lock().insert(leader.clone());
             }
             Some(room.ok()?.stored_bytes)
         };
@@ -259,11 +260,11 @@ impl Pool {
                         is_urgent: false,
                     };
                     loop {
-                        let mut task = locked(queue).pop(thread < jobs)?;
+                        let mut task = queue.lock().pop(thread < jobs)?;
                         std::thread::sleep(task.due.saturating_duration_since(Instant::now()));
                         match work(&mut worker, &mut task) {
                             Some(result) => sender.send((task.index, result)).ok()?,
-                            None => locked(queue).push(task),
+                            None => queue.lock().push(task),
                         }
                     }
                 });
@@ -322,8 +323,8 @@ impl Worker<'_> {
         };
         let (pool, asked_at) = (self.pool, Instant::now());
         let key = (self.job, node.clone());
-        let shared = Arc::clone(locked(&pool.connections).entry(key).or_default());
-        let mut connection = locked(&shared);
+        let shared = Arc::clone(pool.connections.lock().entry(key).or_default());
+        let mut connection = shared.lock();
         if let Some(open) = connection.as_ref().filter(|it| it.is_open()) {
             return Ok(place.insert(open.open_link()?));
         }
@@ -331,7 +332,7 @@ impl Worker<'_> {
         let is_recent = |failed_at: Instant| {
             failed_at >= asked_at || (self.fails_fast && failed_at.elapsed() < REDIAL_AFTER)
         };
-        let failure = locked(&pool.unreachable).get(node).cloned();
+        let failure = pool.unreachable.lock().get(node).cloned();
         if let Some((_, why)) = failure.filter(|(failed_at, _)| is_recent(*failed_at)) {
             return Err(Fault::Transient(CommandError::new(Exit::Unreachable, why)));
         }
@@ -341,7 +342,9 @@ impl Worker<'_> {
         };
         let dialled = cluster.dialler.dial(node, &known.internal);
         if let Err(Fault::Transient(why)) = &dialled {
-            locked(&pool.unreachable).insert(node.clone(), (Instant::now(), why.to_string()));
+            pool.unreachable
+                .lock()
+                .insert(node.clone(), (Instant::now(), why.to_string()));
         }
         Ok(place.insert(connection.insert(dialled?).open_link()?))
     }
@@ -368,7 +371,7 @@ impl Worker<'_> {
             let cost = Duration::from_secs_f64(
                 (bytes + RECORD_COST_BYTES * records) as f64 / pool.rate as f64,
             );
-            let mut paced_until = locked(&pool.paced_until);
+            let mut paced_until = pool.paced_until.lock();
             let class = usize::from(self.is_urgent);
             let start = now.max(paced_until[class]);
             for until in &mut paced_until[..=class] {
@@ -411,7 +414,7 @@ impl Worker<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Condvar;
+    use parking_lot::Condvar;
 
     use super::*;
 
@@ -421,11 +424,11 @@ mod tests {
         // No task ends before every thread has begun one.
         let (begun, changed) = (Mutex::new(0), Condvar::new());
         let work = |worker: &mut Worker, is_small: &bool| {
-            *locked(&begun) += 1;
+            *begun.lock() += 1;
             changed.notify_all();
             let patience = Duration::from_secs(60);
-            let waited = changed.wait_timeout_while(locked(&begun), patience, |begun| *begun < 64);
-            assert!(!waited.unwrap().1.timed_out());
+            let waited = changed.wait_while_for(&mut begun.lock(), |begun| *begun < 64, patience);
+            assert!(!waited.timed_out());
             Ok((*is_small, worker.job, std::thread::current().id()))
         };
         let ran = Pool::new(4, 0).run_by_size("", &tasks, |is_small| *is_small, work);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use felix_uring_catalog::etcd::shard::ShardState;
@@ -12,11 +12,12 @@ use felix_uring_machines::replication::types::logs_of;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_protocol::wire::internal::{FetchAnswer, FetchForm, ReplicaLog};
+use parking_lot::Mutex;
 
 use super::comparison::{Comparison, Stalled};
 use super::report::ShardReport;
 use crate::exit::{CommandError, Exit};
-use crate::remote::cluster::{Cluster, locked};
+use crate::remote::cluster::Cluster;
 use crate::remote::link::LogAt;
 use crate::remote::workers::{Fault, RETRY_PAUSE, Worker};
 
@@ -156,7 +157,7 @@ impl<'a> Verifier<'a> {
         range: &Range<u64>,
     ) -> Result<BTreeMap<NodeId, FetchAnswer>, Stalled> {
         let mut send = |node| {
-            if let Some(GivenUp::Lost(exit, reason)) = locked(&self.given_up).get(node) {
+            if let Some(GivenUp::Lost(exit, reason)) = self.given_up.lock().get(node) {
                 return Err(Fault::Fatal(CommandError::new(*exit, reason)));
             }
             worker
@@ -171,7 +172,8 @@ impl<'a> Verifier<'a> {
                 Ok(answer) => _ = answers.insert(node.clone(), answer),
                 Err(Fault::Transient(why)) => stalled.push((node.clone(), why)),
                 Err(Fault::Fatal(why)) => {
-                    locked(&self.given_up)
+                    self.given_up
+                        .lock()
                         .insert(node.clone(), GivenUp::Lost(why.exit, why.message.clone()));
                     stalled.push((node.clone(), why));
                 }
@@ -183,7 +185,7 @@ impl<'a> Verifier<'a> {
 
     /// Whether to go on without a replica that has been stalled for `waited`.
     fn gives_up(&self, node: &NodeId, why: &CommandError, waited: Duration) -> bool {
-        let (mut given_up, is_silent) = (locked(&self.given_up), why.exit == Exit::Unreachable);
+        let (mut given_up, is_silent) = (self.given_up.lock(), why.exit == Exit::Unreachable);
         let timeout = match given_up.get(node) {
             Some(GivenUp::Lost(..)) => return true,
             Some(GivenUp::Slow) if !is_silent => SHORT_TIMEOUT.min(self.timeout),

@@ -113,7 +113,6 @@ impl<H: Host> EventLoop<H> {
     }
 
     /// The offsets that `cluster verify` would be told, for the simulator.
-    #[doc(hidden)]
     pub fn offsets_of(&mut self, key: &ReplicaLogKey) -> FetchAnswer {
         self.replica_offsets(key, held_log(&self.cx, key), 0)
     }

@@ -4,13 +4,14 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use felix_uring_catalog::auth::key_ring::KeyRing;
 use felix_uring_catalog::guard::Limits;
 use felix_uring_machines::agreement::Agreement;
 use felix_uring_machines::client_session::Isolation;
+use parking_lot::{Mutex, MutexGuard};
 
 /// One for the cores of a broker.
 #[derive(Debug, Default)]
@@ -43,6 +44,6 @@ impl SharedAgreement {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Agreement> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.latest.lock()
     }
 }

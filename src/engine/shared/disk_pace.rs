@@ -1,10 +1,11 @@
 //! What the cores, the thread that watches the disks, and those who report its findings share.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::state::lock;
+use parking_lot::Mutex;
+
 use felix_uring_protocol::stall::DiskPace;
 
 /// The writes that one thread has begun and ended. Only that thread counts, so it needs no atomic addition.
@@ -52,11 +53,11 @@ pub struct CorePace {
 
 impl CorePace {
     pub fn publish(&self, pace: DiskPace, oldest_write: Duration) {
-        *lock(&self.verdict) = (pace, oldest_write);
+        *self.verdict.lock() = (pace, oldest_write);
     }
 
     pub fn pace(&self) -> DiskPace {
-        lock(&self.verdict).0
+        self.verdict.lock().0
     }
 
     pub fn is_stalled(&self) -> bool {
@@ -65,6 +66,6 @@ impl CorePace {
 
     /// The age of the oldest unfinished write to the core's disk.
     pub fn oldest_write(&self) -> Duration {
-        lock(&self.verdict).1
+        self.verdict.lock().1
     }
 }

@@ -5,15 +5,15 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use felix_uring_machines::group::names::{GroupNames, Sighting};
 use felix_uring_protocol::ids::{ESCAPED, ShardId};
+use parking_lot::Mutex;
 use percent_encoding::utf8_percent_encode;
 
 use super::SharedState;
-use super::state::lock;
 
 /// Between two reports of a core's groups, and between two lists that a broker sends to the others. After a group's first
 /// poll, both come in the next round of housekeeping.
@@ -106,7 +106,7 @@ pub(crate) struct GroupDirectory(Mutex<Reports>);
 impl GroupDirectory {
     pub(crate) fn publish(&self, core: u16, groups: CoreGroups, now: Instant) {
         let has_new_group = self.note_names(&groups.names, now);
-        let mut reports = lock(&self.0);
+        let mut reports = self.0.lock();
         reports.has_new_group |= has_new_group;
         let earlier = reports.cores.insert(core, Arc::new(groups));
         // It may be large, so it is freed outside the lock.
@@ -116,14 +116,14 @@ impl GroupDirectory {
 
     /// Whether a core has reported a group since the last call that this broker did not know before.
     pub(crate) fn take_new_group(&self) -> bool {
-        std::mem::take(&mut lock(&self.0).has_new_group)
+        std::mem::take(&mut self.0.lock().has_new_group)
     }
 
     /// Takes the list of a core or of another broker. Returns whether it has brought a new group.
     pub(crate) fn note_names(&self, names: &GroupNames, now: Instant) -> bool {
         let mut has_new_group = false;
         for (stream, groups) in names {
-            let mut reports = lock(&self.0);
+            let mut reports = self.0.lock();
             for (name, &sighting) in groups {
                 let known = Known {
                     sighting,
@@ -152,12 +152,12 @@ impl GroupDirectory {
             until: now + SIGHTING_LASTS,
             deleted_in: Some(Arc::clone(shard)),
         };
-        lock(&self.0).note(stream, name, known);
+        self.0.lock().note(stream, name, known);
     }
 
     /// Call it at least once in a [`REPORT_PERIOD`].
     pub(crate) fn forget_old(&self, now: Instant) {
-        let mut reports = lock(&self.0);
+        let mut reports = self.0.lock();
         reports.known.retain(|_, groups| {
             groups.retain(|_, known| now < known.until);
             !groups.is_empty()
@@ -167,7 +167,7 @@ impl GroupDirectory {
 
     /// The groups that any shard of the stream with this key has.
     pub(crate) fn names_of(&self, stream: u64) -> BTreeSet<Arc<str>> {
-        let reports = lock(&self.0);
+        let reports = self.0.lock();
         let groups = reports.known.get(&stream).into_iter().flatten();
         let existing = groups.filter(|(_, known)| !known.sighting.is_deleted);
         existing.map(|(name, _)| Arc::clone(name)).collect()
@@ -190,7 +190,7 @@ impl GroupDirectory {
                 }
             }
         }
-        for (stream, groups) in &lock(&self.0).known {
+        for (stream, groups) in &self.0.lock().known {
             for (name, known) in groups {
                 if let Some(shard) = &known.deleted_in {
                     streams.insert(Arc::clone(shard));
@@ -202,7 +202,7 @@ impl GroupDirectory {
     }
 
     fn cores(&self) -> Vec<Arc<CoreGroups>> {
-        lock(&self.0).cores.values().cloned().collect()
+        self.0.lock().cores.values().cloned().collect()
     }
 
     fn render(&self) -> String {
@@ -421,7 +421,7 @@ mod tests {
             directory.publish(0, groups, now);
             directory.take_new_group()
         };
-        lock(&directory.0).known_count = MAX_SIGHTINGS;
+        directory.0.lock().known_count = MAX_SIGHTINGS;
         assert!(!brings_new_group(seen(1)));
         directory.forget_old(now);
         assert!(brings_new_group(seen(2)));

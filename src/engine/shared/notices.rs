@@ -2,14 +2,13 @@
 //! which bounds it without ever refusing one.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use felix_uring_catalog::etcd::notice::Notice;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{NodeId, ShardId};
-
-use super::state::lock;
+use parking_lot::Mutex;
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {
@@ -36,7 +35,7 @@ impl Notices {
             Notice::Fenced(it) => Subject::Fence(it.name.clone(), it.node.clone(), it.part),
             Notice::Disk(it) => Subject::Disk(it.core),
         };
-        let mut queue = lock(&self.0);
+        let mut queue = self.0.lock();
         queue.newest.insert(subject, notice);
         if let Some(reader) = queue.reader.take() {
             drop(queue);
@@ -45,7 +44,7 @@ impl Notices {
     }
 
     pub fn poll_take(&self, cx: &Context<'_>) -> Poll<impl Iterator<Item = Notice> + use<>> {
-        let mut queue = lock(&self.0);
+        let mut queue = self.0.lock();
         if queue.newest.is_empty() {
             queue.reader = Some(cx.waker().clone());
             return Poll::Pending;

@@ -1,12 +1,11 @@
 //! The route tables of a broker. The thread that reads a catalog builds its table once, for all cores.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use felix_uring_catalog::etcd::view::View;
 use felix_uring_catalog::{Catalog, CorePins, RouteBuilder, RouteTable, describe_changes};
 use felix_uring_protocol::ids::NodeId;
-
-use super::state::lock;
+use parking_lot::Mutex;
 
 /// Lines logged of one change of the catalog.
 const MAX_LOGGED_CHANGES: usize = 100;
@@ -22,7 +21,8 @@ pub struct Routing {
 impl Routing {
     /// The newest catalog that has gone to the cores.
     pub fn catalog(&self) -> Option<Arc<Catalog>> {
-        lock(&self.tables)
+        self.tables
+            .lock()
             .last()
             .map(|table| Arc::clone(table.catalog()))
     }
@@ -31,7 +31,8 @@ impl Routing {
     /// table built.
     pub fn routes(&self, catalog: &Arc<Catalog>, me: &NodeId, cores: u16) -> RouteTable {
         let find = || {
-            lock(&self.tables)
+            self.tables
+                .lock()
                 .iter()
                 .find(|it| Arc::ptr_eq(it.catalog(), catalog))
                 .cloned()
@@ -39,16 +40,16 @@ impl Routing {
         if let Some(table) = find() {
             return table;
         }
-        let mut builder = lock(&self.builder);
+        let mut builder = self.builder.lock();
         find().unwrap_or_else(|| {
             if let Some(old) = builder.last_catalog() {
                 log_changes(old, catalog);
             }
             let table = builder.build(catalog, me, cores, &self.pins);
             let is_unused = |it: &mut RouteTable| Arc::strong_count(it.catalog()) == 1;
-            let unused = Vec::from_iter(lock(&self.tables).extract_if(.., is_unused));
+            let unused = Vec::from_iter(self.tables.lock().extract_if(.., is_unused));
             drop(unused);
-            lock(&self.tables).push(table.clone());
+            self.tables.lock().push(table.clone());
             table
         })
     }

@@ -9,13 +9,14 @@ mod status;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use felix_uring_catalog::etcd::key::Key;
 use felix_uring_catalog::etcd::planner::HeldBack;
 use felix_uring_catalog::guard::{PeerDirectories, Progress};
 use felix_uring_protocol::ids::{Generation, ShardId};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
 use super::backlog::BacklogInquiry;
@@ -121,10 +122,6 @@ pub struct SharedState {
     restored: Mutex<BTreeSet<ShardId>>,
 }
 
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl SharedState {
     /// Not ready until [`SharedState::release_start`].
     pub fn new(info: NodeInfo, metrics: MetricsHub) -> Arc<Self> {
@@ -181,11 +178,11 @@ impl SharedState {
 
     /// Keeps `/ready` at 503 with `why` until [`SharedState::release`] of the same name.
     pub fn hold(&self, name: &str, why: &str) {
-        lock(&self.holds).insert(name.to_string(), why.to_string());
+        self.holds.lock().insert(name.to_string(), why.to_string());
     }
 
     pub fn release(&self, name: &str) {
-        lock(&self.holds).remove(name);
+        self.holds.lock().remove(name);
     }
 
     /// Ends the hold every process starts with.
@@ -224,20 +221,20 @@ impl SharedState {
 
     /// Seconds left, by the use of the certificate.
     pub fn publish_certificate_expiry(&self, remaining_s: Vec<(&'static str, i64)>) {
-        *lock(&self.certificate_expiry) = remaining_s;
+        *self.certificate_expiry.lock() = remaining_s;
     }
 
     pub fn certificate_expiry(&self) -> Vec<(&'static str, i64)> {
-        lock(&self.certificate_expiry).clone()
+        self.certificate_expiry.lock().clone()
     }
 
     /// Describes the certificate that clients are shown, for `/status`.
     pub fn publish_client_certificate(&self, description: ClientCertificate) {
-        *lock(&self.client_certificate) = Some(description);
+        *self.client_certificate.lock() = Some(description);
     }
 
     pub fn client_certificate(&self) -> Option<ClientCertificate> {
-        lock(&self.client_certificate).clone()
+        self.client_certificate.lock().clone()
     }
 
     /// Replaces what is known of core `index`; a core that does not exist is a bug of the caller
@@ -255,7 +252,7 @@ impl SharedState {
         followers: Vec<FollowerLag>,
     ) {
         if let Some(slot) = self.cores.get(index) {
-            *lock(slot) = Some(Published {
+            *slot.lock() = Some(Published {
                 at,
                 snapshot,
                 followers,
@@ -267,7 +264,7 @@ impl SharedState {
     pub fn shard_progress(&self) -> HashMap<Arc<ShardId>, Progress> {
         let mut all = HashMap::new();
         for core in &self.cores {
-            if let Some(published) = &*lock(core) {
+            if let Some(published) = &*core.lock() {
                 all.extend(published.snapshot.replication.progress.iter().cloned());
             }
         }
@@ -276,26 +273,26 @@ impl SharedState {
 
     /// The cores add what peers announce, and the control thread stores it.
     pub fn peer_directories(&self) -> MutexGuard<'_, PeerDirectories> {
-        lock(&self.peer_directories)
+        self.peer_directories.lock()
     }
 
     /// With a catalog file: a restore has begun to write a shard that had no records here.
     pub fn note_restored(&self, shard: &ShardId) {
-        lock(&self.restored).insert(shard.clone());
+        self.restored.lock().insert(shard.clone());
     }
 
     pub fn take_restored(&self) -> BTreeSet<ShardId> {
-        std::mem::take(&mut lock(&self.restored))
+        std::mem::take(&mut self.restored.lock())
     }
 
     pub fn publish_catalog(&self, snapshot: CatalogSnapshot) {
         self.metrics.control().catalog_version.set(snapshot.version);
-        *lock(&self.catalog) = Some(snapshot);
+        *self.catalog.lock() = Some(snapshot);
     }
 
     /// A log of `shard` has accepted `generation`: no catalog may go below it any more.
     pub fn note_accepted(&self, shard: &ShardId, generation: Generation) {
-        let mut accepted = lock(&self.accepted);
+        let mut accepted = self.accepted.lock();
         match accepted.get_mut(shard) {
             Some(known) => *known = generation.max(*known),
             None => drop(accepted.insert(shard.clone(), generation)),
@@ -304,33 +301,33 @@ impl SharedState {
 
     /// The highest generation any log of `shard` has accepted, as far as this process knows.
     pub fn accepted(&self, shard: &ShardId) -> Option<Generation> {
-        lock(&self.accepted).get(shard).copied()
+        self.accepted.lock().get(shard).copied()
     }
 
     /// The shard was removed for good.
     pub(crate) fn forget_accepted(&self, shard: &ShardId) {
-        lock(&self.accepted).remove(shard);
+        self.accepted.lock().remove(shard);
     }
 
     pub fn all_accepted(&self) -> HashMap<ShardId, Generation> {
-        lock(&self.accepted).clone()
+        self.accepted.lock().clone()
     }
 
     pub fn publish_member(&self, snapshot: MemberSnapshot) {
-        *lock(&self.member) = Some(snapshot);
+        *self.member.lock() = Some(snapshot);
     }
 
     /// On the planner: the brokers that wait to lead their shards again.
     pub fn publish_held_back(&self, brokers: &[HeldBack]) {
-        brokers.clone_into(&mut lock(&self.held_back));
+        brokers.clone_into(&mut self.held_back.lock());
     }
 
     fn catalog_status(&self) -> Option<CatalogStatus> {
-        let in_use = lock(&self.catalog).clone();
-        let member = lock(&self.member).clone();
+        let in_use = self.catalog.lock().clone();
+        let member = self.member.lock().clone();
         let etcd = member.map(|member| EtcdStatus {
             member,
-            held_back: lock(&self.held_back).clone(),
+            held_back: self.held_back.lock().clone(),
             attention: None,
             attention_total: None,
         });
@@ -339,7 +336,7 @@ impl SharedState {
 
     /// The object `/catalog` answers with: what a recovery needs of this broker.
     pub fn catalog_copy(&self) -> Option<Value> {
-        let member = lock(&self.member).clone()?;
+        let member = self.member.lock().clone()?;
         let accepted = self
             .all_accepted()
             .into_iter()
@@ -353,24 +350,24 @@ impl SharedState {
     }
 
     pub fn inquiries(&self) -> MutexGuard<'_, Inquiries> {
-        lock(&self.inquiries)
+        self.inquiries.lock()
     }
 
     pub fn lag(&self) -> MutexGuard<'_, LagInquiry> {
-        lock(&self.lag)
+        self.lag.lock()
     }
 
     pub fn backlog(&self) -> MutexGuard<'_, BacklogInquiry> {
-        lock(&self.backlog)
+        self.backlog.lock()
     }
 
     pub fn sizes(&self) -> MutexGuard<'_, Inquiry<CoreSizes>> {
-        lock(&self.sizes)
+        self.sizes.lock()
     }
 
     /// The offsets and size of every shard that has a log on this broker, by the shard's name.
     pub fn logs(&self) -> MutexGuard<'_, Inquiry<Vec<(String, Value)>>> {
-        lock(&self.logs)
+        self.logs.lock()
     }
 
     /// The data directory has a durable copy of the catalog of that revision.
@@ -397,7 +394,7 @@ impl SharedState {
 
     /// What needs attention in the cluster, by this broker's copy of the catalog. `None` with a catalog file.
     pub fn attention(&self) -> Option<Vec<felix_uring_catalog::etcd::health::Attention>> {
-        let view = lock(&self.member).as_ref()?.view.clone()?;
+        let view = self.member.lock().as_ref()?.view.clone()?;
         // The copy on disk has no registrations.
         Some(match view.live.is_empty() {
             true => Vec::new(),
@@ -425,7 +422,7 @@ impl SharedState {
 
     /// What an operator does about a stalled disk.
     pub fn stall_remedy(&self) -> &'static str {
-        match lock(&self.member).is_some() {
+        match self.member.lock().is_some() {
             true => {
                 "check the device; in-sync replicas on working disks take over its shards, and it gets none until it writes again"
             }
@@ -447,7 +444,7 @@ impl SharedState {
     }
 
     fn storage_of(&self, core: usize) -> Option<super::StorageSnapshot> {
-        Some(lock(&self.cores[core]).as_ref()?.snapshot.storage.clone())
+        Some(self.cores[core].lock().as_ref()?.snapshot.storage.clone())
     }
 
     pub(crate) fn short_disk(&self, core: usize) -> Option<Arc<ShortDisk>> {
@@ -455,7 +452,7 @@ impl SharedState {
     }
 
     pub(crate) fn set_short_disk(&self, core: usize, disk: Option<ShortDisk>) {
-        *lock(&self.short_disks[core]) = disk.map(Arc::new);
+        *self.short_disks[core].lock() = disk.map(Arc::new);
     }
 
     fn data_dirs(&self) -> Vec<DataDir> {
@@ -487,7 +484,7 @@ impl SharedState {
         if self.is_draining() {
             return Readiness::Draining;
         }
-        let mut reasons: Vec<String> = lock(&self.holds).values().cloned().collect();
+        let mut reasons: Vec<String> = self.holds.lock().values().cloned().collect();
         for (core, silence) in self.cores_silent_for(READY_SILENCE, Instant::now()) {
             let seconds = silence.as_secs();
             reasons.push(format!(
@@ -518,7 +515,7 @@ impl SharedState {
     }
 
     fn is_starting(&self) -> bool {
-        lock(&self.holds).contains_key(START)
+        self.holds.lock().contains_key(START)
     }
 
     /// Cores that have published once and then fell silent for [`LIVE_SILENCE`].
@@ -531,7 +528,7 @@ impl SharedState {
             .iter()
             .enumerate()
             .filter_map(|(index, slot)| {
-                let silence = now.saturating_duration_since(lock(slot).as_ref()?.at);
+                let silence = now.saturating_duration_since(slot.lock().as_ref()?.at);
                 (silence >= limit).then_some((index, silence))
             })
             .collect()

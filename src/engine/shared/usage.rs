@@ -3,17 +3,16 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
-use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 
 use felix_uring_catalog::Quotas;
 use felix_uring_machines::MonoTime;
 use felix_uring_machines::quota::{Direction, Ledger, Totals, Use};
 use felix_uring_protocol::ids::{ShardId, TenantId};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
 use super::lag::Inquiry;
-use super::state::lock;
 
 /// Streams and caches in one answer; the busiest come first.
 const MAX_ROWS: usize = 20_000;
@@ -145,11 +144,11 @@ const FAMILIES: [Family; 7] = [
 
 impl Usage {
     pub(crate) fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        lock(&self.ledger)
+        self.ledger.lock()
     }
 
     pub(crate) fn samples(&self) -> MutexGuard<'_, Inquiry<Sample>> {
-        lock(&self.samples)
+        self.samples.lock()
     }
 
     /// Prometheus text.

@@ -82,7 +82,6 @@ impl TransportSettings {
 
     /// [`Self::build`] for links between brokers, which also ask for prompt acknowledgements. From thousands of slow
     /// clients, each of those would be a datagram of its own.
-    #[doc(hidden)]
     pub fn build_for_peers(&self) -> Result<Arc<TransportConfig>, SetupError> {
         let mut acks = AckFrequencyConfig::default();
         // The threshold is that of a peer that is asked nothing: it reports a gap at once.

@@ -67,7 +67,6 @@ impl Agreement {
     }
 
     /// Whether some stream has a limit, and nothing may be deleted yet.
-    #[doc(hidden)]
     pub fn is_retention_waiting(&self) -> bool {
         self.policy.own.has_limits() && !self.may_delete()
     }

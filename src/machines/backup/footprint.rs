@@ -17,7 +17,6 @@ const LABEL_BYTES: usize = 10;
 const KEY_BYTES: usize = 100;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Footprint {
     /// The records of a stream that readers see, and those of them that are older than its retention.
     pub events: u64,

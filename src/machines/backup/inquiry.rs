@@ -20,7 +20,6 @@ pub trait Inquiry: Serialize + DeserializeOwned {
 /// What the broker serves, and by which settings.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct BrokerFacts {
     /// The steady clock, in seconds since 1970.
     pub now_s: u64,
@@ -46,7 +45,6 @@ impl Inquiry for BrokerFacts {
 /// The room on the core that would hold the request's shard.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ShardRoom {
     pub core: u16,
     /// The index of the core's data directory.
@@ -82,7 +80,6 @@ pub fn access_digest(keys: &[PublicKey], policy: &TenantPolicy) -> u64 {
 
 /// Shows whether two catalogs admit the same tokens and keep the same records. The order of their tables plays no part.
 #[derive(Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct CatalogDigests {
     pub access: u64,
     pub retention: u64,

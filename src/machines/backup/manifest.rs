@@ -29,7 +29,6 @@ pub struct Manifest {
 /// The optional fields of a manifest, which older releases neither write nor read.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Notes {
     /// What the backup was asked for and could not save.
     pub gaps: Vec<Gap>,
@@ -40,7 +39,6 @@ pub struct Notes {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Gap {
     /// A stream, a cache or a tenant.
     pub name: String,

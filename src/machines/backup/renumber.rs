@@ -20,7 +20,6 @@ use crate::stream::shifted_copy;
 const RESTORE_STEP: u64 = 100_003;
 
 /// The last offset that a use of a name may have given out, if it began at `first_offset`.
-#[doc(hidden)]
 pub fn last_of_use(first_offset: u64) -> u64 {
     first_offset.saturating_add(OFFSETS_PER_USE - 1)
 }

@@ -142,7 +142,6 @@ impl LogIndex {
 
     /// Frees about a millisecond's worth of an index that is no longer used, and that is good for nothing else afterwards.
     /// Returns whether more is left. Dropping a million keys at once would stall the core.
-    #[doc(hidden)]
     pub fn free_some(&mut self) -> bool {
         either!(self, index => index.free_some())
     }

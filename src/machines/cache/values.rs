@@ -155,14 +155,12 @@ impl CacheIndex {
     }
 
     /// In a dead-letter log: how many dead letters `group` has, or all groups together. Redriven ones do not count.
-    #[doc(hidden)]
     pub fn count_dead_letters(&self, group: Option<&str>) -> usize {
         let letters = self.letters.as_ref();
         letters.map_or(0, |letters| letters.count_dead(group))
     }
 
     /// In a dead-letter log: how many of `offsets` were redriven for `group`, and are not finished.
-    #[doc(hidden)]
     pub fn count_redriven(&self, group: &str, offsets: std::ops::Range<u64>) -> usize {
         let letters = self.letters.as_ref();
         letters.map_or(0, |letters| letters.count_redriven(group, offsets))

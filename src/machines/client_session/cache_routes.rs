@@ -30,7 +30,6 @@ impl CacheRoutes {
     }
 
     /// [`Self::on_topology`] at a broker that is stopping.
-    #[doc(hidden)]
     pub fn on_topology_during_stop(&mut self) {
         self.has_come_late |= !self.is_entry;
         self.on_topology();

@@ -56,7 +56,6 @@ pub enum Load {
 }
 
 /// The detail by which a forwarder tells a stopping owner from an overloaded one.
-#[doc(hidden)]
 pub const SHUTTING_DOWN: &str = "the broker is shutting down";
 
 /// The result of checking the client's credential.

@@ -52,7 +52,6 @@ pub(super) struct Markers<T> {
 impl<T: Copy, R> PeerLink<T, R> {
     /// Lets overdue requests on the replication streams wait for their transfer. For each `Transmit` with `token`, the
     /// driver writes a request of [`Family::ReplicateRecords`] that the peer answers at once.
-    #[doc(hidden)]
     pub fn with_markers(mut self, token: T) -> Self {
         self.markers = Some(Markers {
             token,

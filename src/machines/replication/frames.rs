@@ -156,7 +156,6 @@ impl RequestFrame {
 }
 
 impl ReplicateBody {
-    #[doc(hidden)]
     pub fn of_shared(batch: LogBatch) -> Self {
         let LogBatch {
             first_offset,
@@ -173,14 +172,12 @@ impl ReplicateBody {
     }
 
     /// Whether a frame of several batches can carry this request.
-    #[doc(hidden)]
     pub fn can_be_shared(&self) -> bool {
         self.batch()
             .is_some_and(|(.., it)| it.generations().is_empty())
     }
 
     /// This batch as a part of such a frame.
-    #[doc(hidden)]
     pub fn into_shared(
         self,
         shard: &ShardRef,

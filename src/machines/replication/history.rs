@@ -157,7 +157,6 @@ impl History {
 ///
 /// An accepted loss gives committed offsets out again. A history reaches the generation of that loss only once the whole
 /// log has been matched with a leader since, so until then the commit offset proves nothing.
-#[doc(hidden)]
 pub fn trusted_commit(
     commit: u64,
     newest: Option<Generation>,

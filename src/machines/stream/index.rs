@@ -235,7 +235,6 @@ impl StreamIndex {
 
     /// Tells an operator which of the state's keys depend on the records at `offsets`. `None` if the index has not seen
     /// those records.
-    #[doc(hidden)]
     pub fn describe_loss(&self, offsets: Range<u64>) -> Option<String> {
         if self.scan.below > offsets.start || self.lacks_keys || self.next_replayed().is_some() {
             return None;

@@ -1,12 +1,13 @@
 //! Who may read the admin port. Health checks pass in any case, because probes rarely have credentials.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use felix_uring_engine::throttle::Throttle;
 use hyper::header::{CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
 use hyper::{Response, StatusCode};
+use parking_lot::Mutex;
 use rustls::ServerConfig;
 
 use crate::tls::admin::{is_same_token, read_tokens};
@@ -70,10 +71,7 @@ impl Guard {
         why: &str,
         cause: &str,
     ) -> Response<String> {
-        let mut line = self
-            .refusal_line
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut line = self.refusal_line.lock();
         if line.is_due(Instant::now(), LOG_PERIOD) {
             tracing::warn!(remote = %caller.remote, "a request to the admin port was refused: {cause}");
         }

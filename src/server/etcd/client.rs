@@ -1,11 +1,12 @@
 //! Executes reads, writes and watches of the catalog as etcd calls, on one endpoint until that endpoint fails.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use felix_uring_catalog::HostPort;
 use felix_uring_catalog::etcd::store::{Request, Response, Revision, StoreError, WatchEvent};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
@@ -75,16 +76,12 @@ impl Client {
         Connection::new(&self.settings, &self.login, endpoint)
     }
 
-    fn rotation(&self) -> MutexGuard<'_, Rotation> {
-        self.rotation.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn is_connected(&self) -> bool {
-        self.rotation().connection.is_some()
+        self.rotation.lock().connection.is_some()
     }
 
     fn connection(&self) -> Result<Arc<Connection>, StoreError> {
-        let mut rotation = self.rotation();
+        let mut rotation = self.rotation.lock();
         if let Some(connection) = &rotation.connection {
             return Ok(Arc::clone(connection));
         }
@@ -94,7 +91,7 @@ impl Client {
 
     /// Switches to the next endpoint, but only once for all calls that failed on the same connection.
     fn on_error(&self, used: &Arc<Connection>, error: &StoreError) {
-        let mut rotation = self.rotation();
+        let mut rotation = self.rotation.lock();
         let is_current = rotation
             .connection
             .as_ref()
@@ -111,7 +108,7 @@ impl Client {
     /// Sends a request. Fails before the request's timeout if the etcd server hangs and there is another endpoint to
     /// try.
     pub(crate) async fn call(&self, request: &Request) -> Result<Response, StoreError> {
-        let may_probe = self.rotation().may_probe(Instant::now());
+        let may_probe = self.rotation.lock().may_probe(Instant::now());
         self.call_current(request, may_probe).await
     }
 

@@ -1,12 +1,13 @@
 //! A gRPC connection to one etcd server: TLS, password login, and the mapping of its errors to `StoreError`.
 
 use std::error::Error;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes};
 use felix_uring_catalog::HostPort;
 use felix_uring_catalog::etcd::store::StoreError;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::timeout;
 use tokio_stream::Stream;
 use tonic::client::Grpc;
@@ -37,7 +38,7 @@ pub(super) struct Login {
 
 impl Login {
     fn token(&self) -> MutexGuard<'_, Option<AsciiMetadataValue>> {
-        self.token.lock().unwrap_or_else(PoisonError::into_inner)
+        self.token.lock()
     }
 }
 

@@ -2,9 +2,9 @@
 //! While a call is pending, the server is sent *probes*: reads that it can answer by itself.
 
 use std::future::Future;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -33,14 +33,10 @@ struct Answers {
 }
 
 impl Liveness {
-    fn answers(&self) -> MutexGuard<'_, Option<Answers>> {
-        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Updates the round-trip estimate from a call's duration. The estimate falls at once but rises slowly, because a
     /// slow call may have waited for a disk or an election, not the network.
     pub(super) fn on_answer(&self, took: Duration) {
-        let mut answers = self.answers();
+        let mut answers = self.answers.lock();
         let usual = answers.map_or(took, |it| it.round_trip);
         *answers = Some(Answers {
             last_at: Instant::now(),
@@ -49,11 +45,16 @@ impl Liveness {
     }
 
     fn has_answered_within(&self, time: Duration) -> bool {
-        self.answers().is_some_and(|it| it.last_at.elapsed() < time)
+        self.answers
+            .lock()
+            .is_some_and(|it| it.last_at.elapsed() < time)
     }
 
     fn probe_timeout(&self) -> Duration {
-        let round_trip = self.answers().map_or(Duration::ZERO, |it| it.round_trip);
+        let round_trip = self
+            .answers
+            .lock()
+            .map_or(Duration::ZERO, |it| it.round_trip);
         MIN_PROBE_TIMEOUT.max(round_trip * PROBE_ROUND_TRIPS)
     }
 

@@ -8,7 +8,8 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::ops::Range;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 const BLOCK_PORTS: u16 = 32;
 
@@ -59,7 +60,7 @@ impl Claims {
 /// the port of a broker that is about to be started again.
 pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
     static CLAIMS: Mutex<Option<Claims>> = Mutex::new(None);
-    let mut guard = CLAIMS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut guard = CLAIMS.lock();
     let claims = guard.get_or_insert_with(Claims::default);
     let candidates = LOWEST_PORT..first_ephemeral_port().max(LOWEST_PORT + 1);
     (0..count).map(|_| claims.take(&candidates)).collect()

@@ -1,8 +1,9 @@
 //! The certificate in use, behind one pointer that a rotation swaps.
 
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -40,22 +41,22 @@ impl SharedCert {
 
     pub(super) fn replace(&self, key: CertifiedKey, not_after_s: i64) {
         let renewed = Current::new(key, not_after_s);
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = renewed;
+        *self.current.write() = renewed;
     }
 
     pub(super) fn not_after_s(&self) -> i64 {
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current.read();
         current.not_after_s
     }
 
     /// When the first of the intermediates in the certificate's file expires, if it has any.
     pub(super) fn intermediates_not_after_s(&self) -> Option<i64> {
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current.read();
         current.intermediates_not_after_s
     }
 
     pub(super) fn key(&self) -> Arc<CertifiedKey> {
-        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current.read();
         Arc::clone(&current.key)
     }
 }

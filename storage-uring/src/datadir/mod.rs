@@ -23,7 +23,8 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::atomic_file::{lacks_space, replace, replace_with_spare};
 use crate::error::StorageError;
@@ -421,7 +422,7 @@ impl DataDir {
     /// Records in `meta` that a core has a directory and an end marker, once both are durable. This only lets recovery
     /// notice that either is missing, so a failure is just logged and a start on a full disk still succeeds.
     pub(crate) fn note_core(&self, core: u16) {
-        let mut noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut noted = self.noted.lock();
         let mut cores = *noted;
         if !cores.add(core) {
             return;

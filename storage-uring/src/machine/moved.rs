@@ -8,7 +8,8 @@
 //! falls, since the log writes nothing new to those segments.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use super::{CommitMachine, LogRef};
 use crate::name::LogId;
@@ -182,7 +183,7 @@ impl CommitMachine {
     /// Publishes this core's releases and reads those of the other cores. If the lock is taken, leaves that to the
     /// next call.
     pub(crate) fn exchange_releases(&mut self, shared: &Mutex<Releases>) {
-        let Ok(mut shared) = shared.try_lock() else {
+        let Some(mut shared) = shared.try_lock() else {
             return;
         };
         shared.version += u64::from(!self.moved.unpublished.is_empty());

@@ -34,9 +34,10 @@ use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use serde::Serialize;
 
 pub use chain::SegmentInput;
@@ -357,7 +358,7 @@ pub(crate) fn scan_all(
         for _ in 0..threads.clamp(1, cores.len().max(1)) {
             scope.spawn(|| {
                 loop {
-                    let next = queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+                    let next = queue.lock().next();
                     let Some((core, marker, freed_since, inputs)) = next else {
                         break;
                     };
@@ -366,15 +367,12 @@ pub(crate) fn scan_all(
                     options.since.freed_since = freed_since.as_ref();
                     let scan = scan_one(layout, &meta.uuid, core, inputs, options);
                     options.progress.on_core();
-                    results
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .push(scan);
+                    results.lock().push(scan);
                 }
             });
         }
     });
-    let results = results.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let results = results.into_inner();
     let mut scans = results.into_iter().collect::<Result<Vec<_>, _>>()?;
     scans.sort_by_key(|scan| scan.core);
     Ok(scans)

@@ -1,7 +1,5 @@
 //! Which core owns each recovered log, for a caller whose choice depends on more than a log's name.
 
-use std::sync::PoisonError;
-
 use super::RecoveredSet;
 use crate::name::LogName;
 
@@ -31,7 +29,7 @@ impl Placement {
 impl RecoveredSet {
     /// The logs that were last written under `placement`, in order, each with the core that wrote it.
     pub fn homes(&self, placement: Placement) -> Vec<(LogName, u16)> {
-        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let logs = self.logs.lock();
         let mut homes = Vec::from_iter(logs.values().filter_map(|log| {
             let is_current =
                 |(core, id): &(u16, u16)| *id == placement.id && *core < placement.cores;

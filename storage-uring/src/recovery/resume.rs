@@ -1,7 +1,7 @@
 //! Resumes writing to a recovered core directory: creates its commit machine and its *segment thread*, which prepares
 //! and removes segment files.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use super::RecoveredSet;
 use crate::config::{StorageConfig, SyncMethod};
@@ -18,7 +18,7 @@ impl RecoveredSet {
         gauges: Arc<ScrubGauges>,
         pool: &SegmentPool,
     ) -> Result<Scrubber, StorageError> {
-        let mut segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut segments = self.segments.lock();
         let sealed = std::mem::take(&mut segments.entry(config.core_index).or_default().sealed);
         let foreground = Arc::clone(&pool.gauges.foreground);
         Scrubber::start(

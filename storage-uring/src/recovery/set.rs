@@ -1,7 +1,6 @@
 //! The methods of `RecoveredSet`, the result of recovery, through which each core takes its logs and segments.
 
 use std::ops::Range;
-use std::sync::PoisonError;
 
 use super::{BlindSpot, CoreEnd, Logs, RecoveredLog, RecoveredSet, RecoveryReport};
 use crate::error::LogError;
@@ -31,7 +30,7 @@ impl RecoveredSet {
 
     /// Names of the logs found; logs whose name was lost are left out.
     pub fn log_names(&self) -> Vec<LogName> {
-        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let logs = self.logs.lock();
         let mut names: Vec<LogName> = logs.values().filter_map(|log| log.name.clone()).collect();
         names.sort();
         names
@@ -39,7 +38,7 @@ impl RecoveredSet {
 
     /// Those of [`Self::log_names`] that are damaged, or whose offsets `is_unused` does not accept.
     pub fn logs_with_data(&self, is_unused: impl Fn(&Range<u64>) -> bool) -> Vec<LogName> {
-        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let logs = self.logs.lock();
         logs.values()
             .filter(|log| !log.offsets.as_ref().is_some_and(&is_unused))
             .filter_map(|log| log.name.clone())
@@ -48,7 +47,7 @@ impl RecoveredSet {
 
     /// Each recovered log that has accepted a generation, with the highest one. Logs whose name was lost are left out.
     pub fn accepted(&self) -> Vec<(LogName, u64)> {
-        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let logs = self.logs.lock();
         let of_log = |log: &RecoveredLog| Some((log.name.clone()?, log.accepted));
         let found = logs.values().filter_map(of_log);
         found.filter(|(_, accepted)| *accepted > 0).collect()
@@ -61,7 +60,7 @@ impl RecoveredSet {
         if let Some(assigned) = self.assigned_to(core) {
             return assigned;
         }
-        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let logs = self.logs.lock();
         let at_home = logs
             .values()
             .filter(|log| log.taken_by.is_none() && log.seed.home == Some((core, core_count)));
@@ -99,27 +98,27 @@ impl RecoveredSet {
 
     /// Whether recovery found the log, or a core has opened it since.
     pub(crate) fn knows(&self, name: &LogName) -> bool {
-        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let logs = self.logs.lock();
         logs.contains_key(&name.id())
     }
 
     /// Has the cores [close](crate::machine::CommitMachine::close_log) the empty logs that `is_removed` names by name and
     /// accepted generation, in place of keeping them open. Call it before any core opens its storage.
     pub fn note_removed(&self, is_removed: impl Fn(&LogName, u64) -> bool) {
-        let mut logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logs = self.logs.lock();
         for log in logs.values_mut().filter(|log| log.offsets == Some(0..0)) {
             log.is_removed = (log.name.as_ref()).is_some_and(|name| is_removed(name, log.accepted));
         }
     }
 
     pub(crate) fn is_removed(&self, name: &LogName) -> bool {
-        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let logs = self.logs.lock();
         logs.get(&name.id()).is_some_and(|log| log.is_removed)
     }
 
     /// A core has closed the log.
     pub(crate) fn forget(&self, log: crate::LogId) {
-        let mut logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logs = self.logs.lock();
         logs.remove(&log);
         if logs.len() < logs.capacity() / 8 {
             let len = logs.len();
@@ -137,16 +136,16 @@ impl RecoveredSet {
         let placement = self.data_dir.placement_id(core_count);
         let mut spots = self.blind_spots.iter().filter(|spot| spot.core == core);
         let is_own = core < core_count && spots.all(|spot| spot.core_count == Some(placement));
-        let logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let logs = self.logs.lock();
         let is_over = (is_own || self.damage.were_whole(core_count))
             && logs.values().all(|log| log.seed.damage.is_none());
-        let mut segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut segments = self.segments.lock();
         is_over.then(|| std::mem::take(&mut segments.entry(core).or_default().damaged))
     }
 
     /// Takes every log that was found.
     pub(crate) fn take_all(&self) -> Logs {
-        let mut logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logs = self.logs.lock();
         logs.drain()
             .map(|(id, log)| (id, (log.name, log.seed)))
             .collect()
@@ -161,7 +160,7 @@ impl RecoveredSet {
         core: u16,
         core_count: Option<u16>,
     ) -> Result<LogSeed, LogError> {
-        let mut logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logs = self.logs.lock();
         let log = logs.entry(name.id()).or_insert_with(|| RecoveredLog {
             name: Some(name.clone()),
             seed: self.unknown_seed(core, core_count),
@@ -187,7 +186,7 @@ impl RecoveredSet {
             None if seed.home.is_some_and(|(home, _)| home == core) => seed.held_bytes,
             None => 0,
         };
-        let segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);
+        let segments = self.segments.lock();
         let restated = segments
             .get(&core)
             .and_then(|of_core| of_core.restated.get(&name.id()));
@@ -202,7 +201,7 @@ impl RecoveredSet {
         log: crate::LogId,
         core: u16,
     ) -> Vec<crate::machine::moved::Remnant> {
-        let mut all = self.remnants.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.remnants.lock();
         let mut of_log = all.remove(&log).unwrap_or_default();
         of_log.retain(|it| it.core != core);
         of_log
@@ -210,7 +209,7 @@ impl RecoveredSet {
 
     /// Core directories numbered `core_count` or higher, which no core serves, that still hold extents or damage.
     pub(crate) fn retired_cores(&self, core_count: u16) -> Vec<u16> {
-        let segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);
+        let segments = self.segments.lock();
         let in_use = segments.iter().filter(|(_, it)| {
             it.table
                 .iter()
@@ -224,7 +223,7 @@ impl RecoveredSet {
 
     /// Hands the segments of a core directory to that core.
     pub(crate) fn take_segments(&self, core: u16) -> (SegmentTable, FreedRuns) {
-        let mut segments = self.segments.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut segments = self.segments.lock();
         let of_core = segments.entry(core).or_default();
         (
             std::mem::take(&mut of_core.table),

@@ -2,10 +2,11 @@
 //! configuration, the handle for requests, and the events that come back.
 
 use std::fs::File;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
+use parking_lot::Mutex;
 
 use super::{FreeRequest, QUEUE, Request, Worker, marking};
 use crate::config::SegmentZeros;
@@ -167,11 +168,11 @@ pub struct SegmentPool {
 
 impl PoolGauges {
     pub(crate) fn shortage(&self) -> Option<Shortage> {
-        *self.shortage.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.shortage.lock()
     }
 
     pub(super) fn set_shortage(&self, shortage: Option<Shortage>) {
-        *self.shortage.lock().unwrap_or_else(PoisonError::into_inner) = shortage;
+        *self.shortage.lock() = shortage;
     }
 
     /// Call it on the core, for each event that it takes.

@@ -1,12 +1,12 @@
 //! Carries out a plan. The shards of many names are written together, and the catalog changes once for them all.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
 use felix_uring_machines::backup::{Footprint, SavedLog};
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::wire::internal::BackupOp;
+use parking_lot::Mutex;
 
 use super::Restore;
 use super::catalog_file::NextFile;
@@ -15,7 +15,6 @@ use super::upload::Upload;
 use crate::backup::Result;
 use crate::backup::findings::about;
 use crate::manage::restore::{EtcdCatalog, Reservation};
-use crate::remote::cluster::locked;
 use crate::remote::link::LogAt;
 use crate::remote::workers::{Attempt, Fault, SMALL_BYTES, Worker};
 
@@ -116,9 +115,9 @@ impl Restore<'_> {
 
     pub(super) fn to_etcd(&self, etcd: &Mutex<EtcdCatalog>, plan: &mut Plan) -> Result<()> {
         for (id, tenant) in &plan.tenants {
-            locked(etcd).add_tenant(id, tenant)?;
+            etcd.lock().add_tenant(id, tenant)?;
         }
-        locked(etcd).add_removed(&self.names_left_behind(plan))?;
+        etcd.lock().add_removed(&self.names_left_behind(plan))?;
         let (mut failures, mut bytes, mut shards) = (BTreeMap::new(), 0, 0);
         let ends_batch = |item: &Item| {
             (bytes, shards) = (bytes + item.total().disk_bytes, shards + item.spec.shards);
@@ -129,8 +128,9 @@ impl Restore<'_> {
             is_full
         };
         for batch in plan.items.split_inclusive(ends_batch) {
-            let reserved =
-                locked(etcd).reserve(&Vec::from_iter(batch.iter().map(Item::declaration)))?;
+            let reserved = etcd
+                .lock()
+                .reserve(&Vec::from_iter(batch.iter().map(Item::declaration)))?;
             let mut placed = Vec::new();
             for (item, reservation) in batch.iter().zip(reserved) {
                 match reservation {
@@ -141,7 +141,7 @@ impl Restore<'_> {
             self.upload(&placed, &mut failures)?;
             placed.retain(|(item, _)| !failures.contains_key(&item.target));
             let written = Vec::from_iter(placed.iter().map(|(item, it)| (item.declaration(), it)));
-            failures.extend(locked(etcd).publish(&written)?);
+            failures.extend(etcd.lock().publish(&written)?);
         }
         plan.leave_out(failures);
         Ok(())

@@ -8,8 +8,9 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::claims::Job;
 use super::watchdog::Watchdog;
@@ -93,7 +94,7 @@ impl Exec {
             command.process_group(0);
         }
         let mut shell = {
-            let mut running = self.running();
+            let mut running = self.running.lock();
             let shell = command.spawn()?;
             *running = Some(shell.id() as libc::pid_t);
             shell
@@ -112,7 +113,7 @@ impl Exec {
             status.map(Ending::Exited)
         });
         self.watch(None);
-        *self.running() = None;
+        *self.running.lock() = None;
         ending
     }
 
@@ -122,13 +123,9 @@ impl Exec {
         }
     }
 
-    fn running(&self) -> MutexGuard<'_, Option<libc::pid_t>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Passes on a Ctrl-C, which a terminal does not send to a command with a process group of its own.
     pub(super) fn interrupt(&self) {
-        if let Some(group) = self.running().filter(|_| self.time_limit.is_some()) {
+        if let Some(group) = self.running.lock().filter(|_| self.time_limit.is_some()) {
             signal_group(group, libc::SIGINT);
         }
     }
@@ -136,7 +133,7 @@ impl Exec {
     /// Collects the programs that a command has left behind and that have ended. They become children of the first process
     /// of a container, and would otherwise use up its process ids.
     pub(super) fn reap_orphans(&self) {
-        let running = self.running();
+        let running = self.running.lock();
         loop {
             // SAFETY: `siginfo_t` holds only numbers, and `waitid` fills it in or leaves its process id 0.
             let child = unsafe {

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Instant;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::claims::{Claims, Finished, Job};
@@ -43,7 +44,7 @@ impl Shared {
     }
 
     fn lock(&self) -> MutexGuard<'_, Claims> {
-        self.claims.lock().unwrap_or_else(PoisonError::into_inner)
+        self.claims.lock()
     }
 
     /// Reads or changes the claims, and wakes the tasks that can go on.
@@ -96,10 +97,7 @@ impl Shared {
             if let Some(job) = claims.start_job() {
                 return job;
             }
-            claims = self
-                .jobs
-                .wait(claims)
-                .unwrap_or_else(PoisonError::into_inner);
+            self.jobs.wait(&mut claims);
         }
     }
 

@@ -4,13 +4,14 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use felix_uring_machines::MonoTime;
 use felix_uring_machines::agreement::{Agreement, Time};
 use felix_uring_machines::client_session::Isolation;
+use parking_lot::MutexGuard;
 
 use super::Context;
 use crate::event_loop::host::{Host, Storage};
@@ -42,21 +43,18 @@ impl Agreed {
     }
 
     pub(crate) fn isolation(&self) -> Option<Isolation> {
-        let isolation = self.shared.isolation.lock();
-        isolation.unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.isolation.lock().clone()
     }
 
     pub(crate) fn publish_isolation(&self, latest: Option<Isolation>) {
         if latest.is_none() {
             self.disconnected().clear();
         }
-        let isolation = self.shared.isolation.lock();
-        *isolation.unwrap_or_else(PoisonError::into_inner) = latest;
+        *self.shared.isolation.lock() = latest;
     }
 
     pub(crate) fn disconnected(&self) -> MutexGuard<'_, BTreeSet<SocketAddr>> {
-        let disconnected = self.shared.disconnected.lock();
-        disconnected.unwrap_or_else(PoisonError::into_inner)
+        self.shared.disconnected.lock()
     }
 
     /// The time by which tokens are judged, in seconds since 1970.

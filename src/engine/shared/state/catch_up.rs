@@ -1,12 +1,13 @@
 //! `/caught-up`: what the cores have found of their logs, once somebody has asked.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, OnceLock};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use felix_uring_protocol::ids::NodeId;
+use parking_lot::Mutex;
 
-use super::{Readiness, SharedState, lock};
+use super::{Readiness, SharedState};
 
 /// The cores begin with their next report, and under load they need the one after it too.
 const FIRST_VERDICT: Duration = Duration::from_millis(2500);
@@ -42,13 +43,12 @@ impl SharedCatchUp {
     }
 
     pub(crate) fn publish(&self, core: u16, backlogs: Backlogs) {
-        lock(&self.by_core).insert(core, backlogs);
+        self.by_core.lock().insert(core, backlogs);
     }
 }
 
 /// The answer of `/caught-up`. It names no shard, because the path needs no token.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct CatchUpVerdict {
     /// Why the broker has not caught up; empty if it has.
     pub reasons: Vec<String>,
@@ -78,7 +78,7 @@ impl CatchUpVerdict {
             is_early: now < asked_at + FIRST_VERDICT,
             ..Self::default()
         };
-        let by_core = lock(&state.catch_up.by_core);
+        let by_core = state.catch_up.by_core.lock();
         if by_core.len() < state.info.cores {
             let why = "the cores have yet to compare their logs";
             verdict.reasons.push(why.to_owned());

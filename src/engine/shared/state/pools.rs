@@ -2,9 +2,9 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use super::lock;
+use parking_lot::Mutex;
 
 /// By address, the connections on which a client keeps its pool of streams open.
 #[derive(Debug, Default, Clone)]
@@ -18,19 +18,19 @@ pub(crate) struct CountedPool {
 
 impl ClientPools {
     pub(crate) fn add(&self, remote: SocketAddr) -> CountedPool {
-        *lock(&self.0).entry(remote).or_default() += 1;
+        *self.0.lock().entry(remote).or_default() += 1;
         let pools = self.clone();
         CountedPool { pools, remote }
     }
 
     pub(crate) fn contains(&self, remote: &SocketAddr) -> bool {
-        lock(&self.0).contains_key(remote)
+        self.0.lock().contains_key(remote)
     }
 }
 
 impl Drop for CountedPool {
     fn drop(&mut self) {
-        let mut counts = lock(&self.pools.0);
+        let mut counts = self.pools.0.lock();
         if let Some(others @ 1..) = counts.remove(&self.remote).map(|count| count - 1) {
             counts.insert(self.remote, others);
         }

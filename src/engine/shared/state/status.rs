@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use super::{Published, Readiness, SharedState, lock};
+use super::{Published, Readiness, SharedState};
 use crate::shared::lag::FollowerLag;
 use crate::shared::status::{
     BrokerStatus, CoreReport, CoreStatus, FollowerStatus, Latency, OfCore, StorageTotals,
@@ -15,7 +15,7 @@ impl SharedState {
     pub fn halted_replicas(&self) -> Vec<OfCore<HaltedSnapshot>> {
         let mut halted = Vec::new();
         for (index, slot) in self.cores.iter().enumerate() {
-            if let Some(published) = lock(slot).as_ref() {
+            if let Some(published) = slot.lock().as_ref() {
                 let replicas = &published.snapshot.replication.halted;
                 halted.extend(of_core(index, replicas));
             }
@@ -35,7 +35,7 @@ impl SharedState {
         let (mut cores, mut peers, mut failures) = (Vec::new(), Vec::new(), Vec::new());
         for (index, slot) in self.cores.iter().enumerate() {
             failures.extend(of_core(index, self.stall_of(index).as_slice()));
-            let slot = lock(slot);
+            let slot = slot.lock();
             let phase = slot
                 .as_ref()
                 .map_or("starting", |published| &published.snapshot.phase);

@@ -53,7 +53,6 @@ pub use action::{
     DiskError, DiskWork, FollowerAction, FollowerNote, FollowerRequest, StoredReadError,
 };
 pub use checks::answer_of_outsider;
-#[doc(hidden)]
 pub use streaming::NextBatch;
 
 /// Whether the log can be used.

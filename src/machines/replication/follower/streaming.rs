@@ -16,7 +16,6 @@ use super::{
 
 /// A leader's batch that carries no generation history.
 #[derive(Debug, Clone)]
-#[doc(hidden)]
 pub struct NextBatch<'a> {
     pub sender: &'a str,
     pub connection: u64,
@@ -28,7 +27,6 @@ pub struct NextBatch<'a> {
 
 impl FollowerLog {
     /// Whether the batch may be passed to [`Self::append_next`] instead of [`Self::on_request`].
-    #[doc(hidden)]
     #[inline]
     pub fn is_next(&self, batch: &NextBatch<'_>) -> bool {
         batch.passes_checksum
@@ -77,7 +75,6 @@ impl FollowerLog {
 
     /// Takes a batch that [`Self::is_next`], under the id `request`. The driver must append its records as for a
     /// [`DiskWork::Append`] with the returned ticket.
-    #[doc(hidden)]
     #[inline]
     pub fn append_next(&mut self, request: u64, batch: &NextBatch<'_>) -> u64 {
         let end = batch.offsets.end;
@@ -101,7 +98,6 @@ impl FollowerLog {
     }
 
     /// Checks I92 for a request that has not been passed on yet. For tests and the simulator.
-    #[doc(hidden)]
     pub fn short_path_agrees(&self, request: &FollowerRequest) -> bool {
         let Some((first, _, payloads)) = request.body.batch() else {
             return true;

@@ -180,7 +180,6 @@ impl ShardLeader {
 
     /// The offset from which a streaming follower is sent the rest of the main log now, if those records make one batch
     /// with marks and without generations. The driver may then call [`Self::on_streamed`] instead of [`Self::next_request`].
-    #[doc(hidden)]
     #[inline]
     pub fn streams_from(&self, follower: FollowerIdx) -> Option<u64> {
         let Want::Fetch { from } = self.want_of_streaming(follower)? else {
@@ -198,7 +197,6 @@ impl ShardLeader {
 
     /// The `records` from [`Self::streams_from`] on, whose section has `bytes`, are being sent. Returns the request's id
     /// and the commit offset that goes with it.
-    #[doc(hidden)]
     #[inline]
     pub fn on_streamed(
         &mut self,
@@ -271,7 +269,6 @@ impl ShardLeader {
     }
 
     /// Checks I92, for the simulator.
-    #[doc(hidden)]
     pub fn short_paths_agree(&self, now: MonoTime) -> bool {
         let agrees = |place: usize| {
             let follower = FollowerIdx(place as u16);

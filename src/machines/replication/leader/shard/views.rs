@@ -85,7 +85,6 @@ impl ShardLeader {
     }
 
     /// [`Self::lingering`] for any of the shard's logs.
-    #[doc(hidden)]
     pub fn lingering_in(&self, follower: FollowerIdx, log: ReplicaLog) -> u64 {
         if is_main(log) {
             self.lingering(follower)

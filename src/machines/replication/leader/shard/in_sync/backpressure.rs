@@ -157,7 +157,6 @@ impl InSync {
 
 impl ShardLeader {
     /// Call it when the machine begins, and with each catalog.
-    #[doc(hidden)]
     pub fn on_planned_change(&mut self, change: PlannedChange) {
         let Some(set) = self.in_sync.as_mut().filter(|set| set.change != change) else {
             return;
@@ -179,7 +178,6 @@ impl ShardLeader {
     }
 
     /// While writers wait for a follower: the offset of the main log at which their writes have to stop for now.
-    #[doc(hidden)]
     #[inline]
     pub fn write_end(&self) -> Option<u64> {
         let set = self.in_sync.as_deref()?;
@@ -192,7 +190,6 @@ impl ShardLeader {
     }
 
     /// The followers for which writers are being slowed.
-    #[doc(hidden)]
     pub fn slows_writers_for(&self) -> impl Iterator<Item = &NodeId> {
         let set = self.write_end().and(self.in_sync.as_deref());
         let followers = set.into_iter().flat_map(|set| &set.followers);
@@ -203,7 +200,6 @@ impl ShardLeader {
     }
 
     /// Whether writers may be slowed for this follower, whose backlog therefore must not give way to them.
-    #[doc(hidden)]
     pub fn awaits(&self, follower: FollowerIdx) -> bool {
         self.in_sync.as_ref().is_some_and(|set| {
             set.lag_limit.is_some() && set.followers[usize::from(follower.0)].role.is_awaited
@@ -212,7 +208,6 @@ impl ShardLeader {
 
     /// The records that may have been acknowledged, and that an in-sync replica lacks. Without any such replica, those
     /// that no follower has, if one could still take them.
-    #[doc(hidden)]
     pub fn unreplicated(&self) -> impl Iterator<Item = (ReplicaLog, Range<u64>)> + '_ {
         let set = self.in_sync.as_deref();
         let set = set.filter(|_| self.is_open() && !self.spec.is_quorum);

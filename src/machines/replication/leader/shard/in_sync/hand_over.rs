@@ -162,7 +162,6 @@ impl ShardLeader {
     }
 
     /// Sets whether a hand-over waits for its successor to load the shard's cache, and the limit that a stop puts on that.
-    #[doc(hidden)]
     pub fn set_needs_load(&mut self, needs_load: bool, loads_until: Option<MonoTime>) {
         if let Some(set) = &mut self.in_sync {
             set.hand_over.needs_load = needs_load;
@@ -171,7 +170,6 @@ impl ShardLeader {
     }
 
     /// The successor that is to be asked whether it has loaded the cache. Call [`Self::on_load_answer`] once for each.
-    #[doc(hidden)]
     #[inline]
     pub fn poll_load_request(&mut self) -> Option<FollowerIdx> {
         let load = self.in_sync.as_mut()?.hand_over.load.as_mut();
@@ -181,7 +179,6 @@ impl ShardLeader {
     }
 
     /// `is_over` says that the follower has loaded the cache, or never will.
-    #[doc(hidden)]
     pub fn on_load_answer(&mut self, follower: FollowerIdx, is_over: bool, now: MonoTime) {
         let load = self
             .in_sync

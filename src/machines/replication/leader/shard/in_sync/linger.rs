@@ -37,7 +37,6 @@ impl InSync {
 
 impl ShardLeader {
     /// Lets records linger from now on. The driver must call [`Self::end_linger`] within the patience of each.
-    #[doc(hidden)]
     pub fn allow_linger(&mut self) {
         if let Some(set) = &mut self.in_sync {
             set.linger.is_allowed = true;
@@ -45,7 +44,6 @@ impl ShardLeader {
     }
 
     /// The offset of the main log from which on records linger, if any do.
-    #[doc(hidden)]
     #[inline]
     pub fn lingers_from(&self) -> Option<u64> {
         let linger = &self.in_sync.as_deref()?.linger;
@@ -55,7 +53,6 @@ impl ShardLeader {
 
     /// How many records of the main log the follower lacks only because they linger. While there are any, the driver
     /// sends it nothing, and they are no lag.
-    #[doc(hidden)]
     #[inline]
     pub fn lingering(&self, follower: FollowerIdx) -> u64 {
         let Some(from) = self.lingers_from().filter(|_| !self.is_named(follower)) else {
@@ -71,7 +68,6 @@ impl ShardLeader {
     }
 
     /// Makes all synced records due to every follower.
-    #[doc(hidden)]
     pub fn end_linger(&mut self, now: MonoTime) {
         let Some((from, set)) = self.lingers_from().zip(self.in_sync.as_deref_mut()) else {
             return;

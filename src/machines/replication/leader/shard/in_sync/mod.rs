@@ -320,7 +320,6 @@ impl ShardLeader {
     }
 
     /// Refreshes which followers answer clearly sooner than others: `is_faster(a, b)` says that of `a` and `b`.
-    #[doc(hidden)]
     pub fn on_speeds(&mut self, is_faster: impl Fn(FollowerIdx, FollowerIdx) -> bool) {
         let Some(set) = &mut self.in_sync else {
             return;
@@ -334,7 +333,6 @@ impl ShardLeader {
     }
 
     /// While etcd takes no writes from this broker, the leader begins no change that would wait for one.
-    #[doc(hidden)]
     pub fn on_catalog_away(&mut self, is_away: bool) {
         if let Some(set) = &mut self.in_sync {
             set.is_choice_settled &= set.is_catalog_away == is_away;
@@ -385,7 +383,6 @@ impl ShardLeader {
     }
 
     /// For the simulator's checkers: what slows or pauses this shard now.
-    #[doc(hidden)]
     pub fn restraint(&self) -> Option<&'static str> {
         let set = self.in_sync.as_deref()?;
         let restraints = [
