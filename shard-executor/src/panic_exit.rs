@@ -20,7 +20,7 @@ pub(crate) fn mark_core(core: usize) {
 }
 
 /// The data core this thread runs, if it runs one.
-pub fn current_core() -> Option<usize> {
+pub(crate) fn current_core() -> Option<usize> {
     CORE.try_with(Cell::get).ok().flatten()
 }
 

@@ -30,7 +30,7 @@ pub struct Heartbeat {
 
 impl Heartbeat {
     /// The loop turned once more.
-    pub fn beat(&self) {
+    pub(crate) fn beat(&self) {
         self.thread
             .get_or_init(|| std::fs::canonicalize("/proc/thread-self").ok());
         self.beats.fetch_add(1, Ordering::Relaxed);
@@ -121,14 +121,14 @@ struct Watched {
 }
 
 /// The decision part of stall detection.
-pub struct StallWatch {
+pub(crate) struct StallWatch {
     threshold: Duration,
     watched: Vec<Watched>,
 }
 
 impl StallWatch {
     /// Watches the given cores; they are taken to be alive at `now`.
-    pub fn new(
+    pub(crate) fn new(
         threshold: Duration,
         now: Instant,
         cores: impl IntoIterator<Item = (usize, Arc<Heartbeat>)>,
@@ -147,7 +147,7 @@ impl StallWatch {
     }
 
     /// Looks at every core once and reports what changed.
-    pub fn on_tick(&mut self, now: Instant, mut on_event: impl FnMut(StallEvent)) {
+    pub(crate) fn on_tick(&mut self, now: Instant, mut on_event: impl FnMut(StallEvent)) {
         for watched in &mut self.watched {
             if let Some(event) = watched.on_tick(now, self.threshold) {
                 on_event(event);

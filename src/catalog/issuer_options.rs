@@ -88,7 +88,7 @@ impl TrustOptions {
         })
     }
 
-    pub fn describe_claims(&self) -> impl Iterator<Item = String> + '_ {
+    pub(crate) fn describe_claims(&self) -> impl Iterator<Item = String> + '_ {
         self.0.iter().filter_map(|(url, options)| {
             let claim = options.audience_claim.as_ref()?;
             Some(format!("audience claim {claim:?} of {url}"))

@@ -83,7 +83,7 @@ impl Trust {
         *self == Self::NONE
     }
 
-    pub fn own_source(&self) -> Option<KeySource> {
+    pub(crate) fn own_source(&self) -> Option<KeySource> {
         self.jwks_url.clone().map(KeySource::Jwks)
     }
 

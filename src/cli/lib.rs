@@ -39,7 +39,8 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 pub use data::{read_token, signals};
 pub use exit::{CommandError, EXIT_HELP, Exit};
 pub use generate::GenerateArgs;
-pub use logging::{LogArgs, LogFormat};
+pub(crate) use logging::LogArgs;
+pub use logging::LogFormat;
 
 /// A thread-per-core io_uring broker that speaks Felix's broker-to-broker protocol.
 #[derive(Debug, Parser)]

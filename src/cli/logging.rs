@@ -16,7 +16,7 @@ pub enum LogFormat {
 
 /// Flags every command takes.
 #[derive(Debug, Clone, Args)]
-pub struct LogArgs {
+pub(crate) struct LogArgs {
     /// What to log: a level, or levels by module
     #[arg(
         long = "log",
@@ -66,7 +66,7 @@ impl LogArgs {
     }
 
     /// Installs the subscriber; a second call in one process changes nothing.
-    pub fn install(&self) -> Result<(), CommandError> {
+    pub(crate) fn install(&self) -> Result<(), CommandError> {
         let filter = EnvFilter::builder().parse(&self.filter).map_err(|error| {
             CommandError::usage(format!(
                 "--log {:?} is not a filter: {error}; write a level (error, warn, info, debug, trace) or module=level pairs separated by commas",

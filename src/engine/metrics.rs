@@ -15,7 +15,7 @@ mod hub;
 mod labels;
 mod list;
 
-pub use cells::{BUCKET_BOUNDS_US, Counter, Family, Gauge, Histogram};
+pub use cells::{Counter, Family, Gauge, Histogram};
 pub use hub::{HistogramTotals, MetricsHub, reference};
 pub use labels::{
     AckOutcome, ClientCode, CloseReason, ConnectionRole, FrameFault, HaltLabel, HandshakeFault,

@@ -90,13 +90,13 @@ impl Backoff {
     }
 
     /// Records the end of a link that was up, and says when the next dial is allowed.
-    pub fn on_link_lost(&mut self, now: MonoTime, up_since: MonoTime) -> MonoTime {
+    pub(crate) fn on_link_lost(&mut self, now: MonoTime, up_since: MonoTime) -> MonoTime {
         self.on_link_closed(now, up_since);
         self.on_failure(now, Severity::Passing)
     }
 
     /// Resets the failure counts if the closed link was up for at least `stable_after`. Does not delay the next dial.
-    pub fn on_link_closed(&mut self, now: MonoTime, up_since: MonoTime) {
+    pub(crate) fn on_link_closed(&mut self, now: MonoTime, up_since: MonoTime) {
         if now.since(up_since) >= self.limits.stable_after {
             self.forget();
         }

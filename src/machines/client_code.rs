@@ -19,7 +19,7 @@ const NOT_FOUND: &str = "no such stream or cache; it has to be created first, wi
 
 /// Why a local append did not happen, or is not known to have happened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum AppendFailure {
+pub(crate) enum AppendFailure {
     /// The append queue is full; nothing was appended.
     QueueFull,
     /// The disk is full; nothing was written. Appends succeed again once space is freed.
@@ -33,7 +33,7 @@ pub enum AppendFailure {
 }
 
 /// What a client is told about a failed local append.
-pub fn of_append_failure(failure: AppendFailure) -> Refusal {
+pub(crate) fn of_append_failure(failure: AppendFailure) -> Refusal {
     match failure {
         AppendFailure::QueueFull => overloaded("the append queue is full (max-queued-bytes)"),
         AppendFailure::DiskFull => overloaded("the disk is full"),

@@ -10,6 +10,7 @@ pub struct NameHasher(u64);
 
 /// A map whose keys come from the catalog, and so need no collision-resistant hash.
 pub type NameMap<K, V> = HashMap<K, V, BuildHasherDefault<NameHasher>>;
+/// A set of names.
 pub type NameSet<K> = std::collections::HashSet<K, BuildHasherDefault<NameHasher>>;
 
 impl NameHasher {

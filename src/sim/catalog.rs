@@ -28,7 +28,7 @@ pub(super) const TENANTS: [&str; 3] = ["t", "u", "v"];
 
 /// Who leads and who follows, at one generation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Assignment {
+pub(crate) struct Assignment {
     pub generation: u64,
     pub leader: usize,
     /// The replica set, including the leader.
@@ -37,24 +37,24 @@ pub struct Assignment {
 
 /// A shard's consistency: whether a publish waits for the leader's disk or for a majority's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Acknowledge {
+pub(crate) enum Acknowledge {
     Leader,
     Quorum,
 }
 
 #[derive(Debug, Clone)]
-pub struct Shard {
+pub(crate) struct Shard {
     pub id: ShardId,
     pub acknowledge: Acknowledge,
 }
 
 impl Shard {
-    pub fn is_cache(&self) -> bool {
+    pub(crate) fn is_cache(&self) -> bool {
         self.id.kind == ShardKind::Cache
     }
 
     /// The log that holds the shard's records or values, as opposed to its companion logs.
-    pub fn main_log(&self) -> SimLog {
+    pub(crate) fn main_log(&self) -> SimLog {
         match self.id.kind {
             ShardKind::Stream => SimLog::Stream,
             ShardKind::Cache => SimLog::Cache,
@@ -64,7 +64,7 @@ impl Shard {
 
 /// All versions of the catalog so far.
 #[derive(Debug)]
-pub struct SimCatalog {
+pub(crate) struct SimCatalog {
     pub nodes: Vec<NodeId>,
     pub shards: Vec<Shard>,
     versions: Vec<Vec<Assignment>>,
@@ -81,7 +81,7 @@ pub struct SimCatalog {
 
 impl SimCatalog {
     /// Version 0: every shard at generation 0.
-    pub fn new(nodes: usize, shards: Vec<Shard>, first: Vec<Assignment>) -> Self {
+    pub(crate) fn new(nodes: usize, shards: Vec<Shard>, first: Vec<Assignment>) -> Self {
         let name = |i: usize| NodeId::new(&format!("n{i}"));
         let leaders = first
             .iter()
@@ -100,16 +100,16 @@ impl SimCatalog {
         }
     }
 
-    pub fn newest(&self) -> usize {
+    pub(crate) fn newest(&self) -> usize {
         self.versions.len() - 1
     }
 
-    pub fn assignment(&self, version: usize, shard: usize) -> &Assignment {
+    pub(crate) fn assignment(&self, version: usize, shard: usize) -> &Assignment {
         &self.file(version)[shard]
     }
 
     /// The assignments of all shards in a version.
-    pub fn file(&self, version: usize) -> &[Assignment] {
+    pub(crate) fn file(&self, version: usize) -> &[Assignment] {
         match version.checked_sub(WRONG) {
             None => &self.versions[version],
             Some(at) => &self.wrong[at],
@@ -117,22 +117,22 @@ impl SimCatalog {
     }
 
     /// Whether the version is a file that was installed by mistake.
-    pub fn is_wrong(&self, version: usize) -> bool {
+    pub(crate) fn is_wrong(&self, version: usize) -> bool {
         version >= WRONG
     }
 
     /// Adds a file that is installed by mistake, and returns its version number.
-    pub fn add_wrong(&mut self, file: Vec<Assignment>) -> usize {
+    pub(crate) fn add_wrong(&mut self, file: Vec<Assignment>) -> usize {
         self.wrong.push(file);
         WRONG + self.wrong.len() - 1
     }
 
-    pub fn current(&self, shard: usize) -> &Assignment {
+    pub(crate) fn current(&self, shard: usize) -> &Assignment {
         self.assignment(self.newest(), shard)
     }
 
     /// Whether the shard has followers. This never changes during a simulator run.
-    pub fn is_replicated(&self, shard: usize) -> bool {
+    pub(crate) fn is_replicated(&self, shard: usize) -> bool {
         self.current(shard).replicas.len() > 1
     }
 
@@ -230,13 +230,13 @@ impl SimCatalog {
     }
 
     /// The leader of a generation, if that generation has been assigned.
-    pub fn leader_of(&self, shard: usize, generation: u64) -> Option<usize> {
+    pub(crate) fn leader_of(&self, shard: usize, generation: u64) -> Option<usize> {
         self.leaders[shard].get(&generation).copied()
     }
 
     /// Adds a version that gives one shard a new assignment at its next generation. Returns the
     /// version number.
-    pub fn assign(&mut self, shard: usize, leader: usize, replicas: Vec<usize>) -> usize {
+    pub(crate) fn assign(&mut self, shard: usize, leader: usize, replicas: Vec<usize>) -> usize {
         let mut next = self.versions[self.newest()].clone();
         let generation = next[shard].generation + 1;
         next[shard] = Assignment {
@@ -254,12 +254,12 @@ impl SimCatalog {
         index.expect("a shard of the catalog")
     }
 
-    pub fn node_by_name(&self, name: &str) -> Option<usize> {
+    pub(crate) fn node_by_name(&self, name: &str) -> Option<usize> {
         self.nodes.iter().position(|node| node.as_str() == name)
     }
 
     /// The index of the shard that a broker-to-broker message names.
-    pub fn shard_by_ref(&self, kind: ShardKind, shard: &ShardRef) -> Option<usize> {
+    pub(crate) fn shard_by_ref(&self, kind: ShardKind, shard: &ShardRef) -> Option<usize> {
         self.shards.iter().position(|s| {
             s.id.kind == kind
                 && s.id.shard == shard.shard
@@ -296,7 +296,7 @@ pub(super) fn placed_shard(tenant: &str, kind: ShardKind, index: usize, cores: u
 }
 
 /// The id of shard `index` of the stream or cache `t/ns/same`.
-pub fn shard_id(kind: ShardKind, index: u32) -> ShardId {
+pub(crate) fn shard_id(kind: ShardKind, index: u32) -> ShardId {
     let ok = "a literal that is a name";
     ShardId {
         kind,

@@ -18,7 +18,7 @@ pub(super) const GROUPS: [&str; 2] = ["g0", "g1"];
 
 /// One group of one stream shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct GroupAt {
+pub(crate) struct GroupAt {
     pub shard: usize,
     pub group: usize,
 }
@@ -30,7 +30,7 @@ impl GroupAt {
     }
 }
 
-pub fn group_name(group: usize) -> &'static str {
+pub(crate) fn group_name(group: usize) -> &'static str {
     GROUPS[group]
 }
 
@@ -43,7 +43,7 @@ struct Members {
 
 /// The members of all groups.
 #[derive(Debug, Default)]
-pub struct Consumers {
+pub(crate) struct Consumers {
     members: BTreeMap<GroupAt, Members>,
     asked: BTreeMap<u64, GroupOp>,
     last_ticket: u64,
@@ -162,7 +162,7 @@ impl Env {
     }
 
     /// Handles the answer to a member's request.
-    pub fn hear_group(
+    pub(crate) fn hear_group(
         &mut self,
         owner: CoreAt,
         at: GroupAt,

@@ -19,7 +19,7 @@ use storage_uring::{AppendError, CommitError, Loss, ReadBatch};
 use super::random::Choices;
 use machine::Observed;
 
-pub use super::log::{Began, Change, LogImage, LogKey, SimLog};
+pub(crate) use super::log::{Began, Change, LogImage, LogKey, SimLog};
 pub(crate) use machine::SimStorage;
 
 /// The token (an id that matches a completion to its change) of retention's trims. The event loop gets no completion
@@ -56,14 +56,14 @@ impl Operation {
 
 /// An operation that has completed or failed.
 #[derive(Debug)]
-pub struct Done {
+pub(crate) struct Done {
     pub key: LogKey,
     pub change: Change,
     pub is_ok: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal {
+pub(crate) enum Refusal {
     /// A write or sync failed since the process started.
     Failed,
     DiskFull,
@@ -73,7 +73,7 @@ pub enum Refusal {
 
 /// How the commit group in flight will end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GroupEnd {
+pub(crate) enum GroupEnd {
     Synced,
     /// The write or its sync failed; any part of it may have reached the disk.
     Failed,
@@ -81,7 +81,7 @@ pub enum GroupEnd {
 
 /// One core's storage, with images of its logs as they are on disk and as the process sees them.
 #[derive(Debug, Default)]
-pub struct Journal {
+pub(crate) struct Journal {
     storage: SimStorage,
     disk: BTreeMap<LogKey, LogImage>,
     /// The logs including pending changes. A log without an entry equals its image in `disk`. Cleared by a restart.
@@ -95,7 +95,7 @@ pub struct Journal {
 
 impl Journal {
     /// The image of the log as it is on disk, with every change that was synced or that recovery found.
-    pub fn on_disk(&self, key: LogKey) -> Option<&LogImage> {
+    pub(crate) fn on_disk(&self, key: LogKey) -> Option<&LogImage> {
         self.disk.get(&key)
     }
 
@@ -113,17 +113,17 @@ impl Journal {
         stamps
     }
 
-    pub fn logs_on_disk(&self) -> impl Iterator<Item = (&LogKey, &LogImage)> {
+    pub(crate) fn logs_on_disk(&self) -> impl Iterator<Item = (&LogKey, &LogImage)> {
         self.disk.iter()
     }
 
     /// The image of the log as the broker process sees it, including changes that are not yet durable.
-    pub fn seen(&self, key: LogKey) -> LogImageRef<'_> {
+    pub(crate) fn seen(&self, key: LogKey) -> LogImageRef<'_> {
         LogImageRef(self.seen.get(&key).or_else(|| self.disk.get(&key)))
     }
 
     /// The end offset of the durable records, lowered by any pending truncation or rebuild.
-    pub fn durable_tail(&self, key: LogKey) -> u64 {
+    pub(crate) fn durable_tail(&self, key: LogKey) -> u64 {
         let tail = self.disk.get(&key).map_or(0, LogImage::tail);
         let of_log = self.pending.iter().filter(|o| o.key == key);
         of_log.map(|o| lowest_kept(&o.change)).fold(tail, u64::min)
@@ -146,7 +146,7 @@ impl Journal {
     }
 
     /// Corrupts an event of a log while the broker is stopped.
-    pub fn damage(&mut self, key: LogKey) {
+    pub(crate) fn damage(&mut self, key: LogKey) {
         self.damaged.insert(key);
         self.storage.disk().corrupt(key);
         self.recover(|| false);
@@ -160,24 +160,24 @@ impl Journal {
     }
 
     /// Whether recovery found the log damaged and no rebuild has started since.
-    pub fn is_damaged(&self, key: LogKey) -> bool {
+    pub(crate) fn is_damaged(&self, key: LogKey) -> bool {
         let is_rebuild = |o: &Operation| o.key == key && matches!(o.change, Change::Place { .. });
         self.damaged.contains(&key) && !self.pending.iter().any(is_rebuild)
     }
 
-    pub fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.storage.disk().has_failed()
     }
 
     /// Whether a change of this log has failed since the process started.
-    pub fn has_failed_log(&self, key: LogKey) -> bool {
+    pub(crate) fn has_failed_log(&self, key: LogKey) -> bool {
         // Ignore failed trims, since no acknowledgement depends on a trim.
         let mut of_log = self.failed.iter().filter(|o| o.key == key);
         of_log.any(|o| !matches!(o.change, Change::RaiseBase { .. }))
     }
 
     /// Queues a change, which completes with a later commit group.
-    pub fn submit(
+    pub(crate) fn submit(
         &mut self,
         key: LogKey,
         change: Change,
@@ -200,7 +200,7 @@ impl Journal {
 
     /// Starts to write the next commit group, whose size the commit machine decides. False if there is nothing to
     /// start.
-    pub fn start_group(&mut self, _most: usize) -> bool {
+    pub(crate) fn start_group(&mut self, _most: usize) -> bool {
         self.storage.disk().start_writes()
     }
 
@@ -224,7 +224,7 @@ impl Journal {
     }
 
     /// Ends the commit group in flight, and returns its operations.
-    pub fn finish_group(&mut self, end: GroupEnd, choices: &mut Choices) -> Vec<Done> {
+    pub(crate) fn finish_group(&mut self, end: GroupEnd, choices: &mut Choices) -> Vec<Done> {
         match end {
             GroupEnd::Synced => self.storage.disk().finish_writes(choices.chance(20)),
             GroupEnd::Failed => self.storage.disk().fail_writes(libc::EIO),
@@ -239,7 +239,7 @@ impl Journal {
     }
 
     /// Cuts the power. A random subset of the sectors of in-flight and failed writes reaches the disk.
-    pub fn crash(&mut self, choices: &mut Choices) {
+    pub(crate) fn crash(&mut self, choices: &mut Choices) {
         let per_mille = *choices.pick(&[0, 500, 900, 1000]);
         self.recover(|| choices.chance(per_mille));
     }
@@ -502,30 +502,30 @@ fn lowest_kept(change: &Change) -> u64 {
 
 /// A log as its process sees it. A log that does not exist reads as empty at offset 0.
 #[derive(Debug, Clone, Copy)]
-pub struct LogImageRef<'a>(Option<&'a LogImage>);
+pub(crate) struct LogImageRef<'a>(Option<&'a LogImage>);
 
 impl<'a> LogImageRef<'a> {
-    pub fn image(self) -> Option<&'a LogImage> {
+    pub(crate) fn image(self) -> Option<&'a LogImage> {
         self.0
     }
 
-    pub fn base(self) -> u64 {
+    pub(crate) fn base(self) -> u64 {
         self.0.map_or(0, |image| image.base)
     }
 
-    pub fn tail(self) -> u64 {
+    pub(crate) fn tail(self) -> u64 {
         self.0.map_or(0, LogImage::tail)
     }
 
-    pub fn accepted(self) -> u64 {
+    pub(crate) fn accepted(self) -> u64 {
         self.0.map_or(0, |image| image.accepted)
     }
 
-    pub fn history(self) -> &'a [Began] {
+    pub(crate) fn history(self) -> &'a [Began] {
         self.0.map_or(&[], |image| &image.history)
     }
 
-    pub fn record(self, offset: u64) -> Option<&'a Bytes> {
+    pub(crate) fn record(self, offset: u64) -> Option<&'a Bytes> {
         self.0.and_then(|image| image.record(offset))
     }
 }

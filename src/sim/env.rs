@@ -18,7 +18,7 @@ use super::trace::Trace;
 
 /// Identifies one core of one process of a broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct CoreAt {
+pub(crate) struct CoreAt {
     pub node: usize,
     pub core: usize,
     /// Rises with each start of the process. Events for an earlier incarnation are dropped.
@@ -27,7 +27,7 @@ pub struct CoreAt {
 
 /// An event in the simulator's queue.
 #[derive(Debug)]
-pub enum Event {
+pub(crate) enum Event {
     Network(NetworkEvent),
     Core {
         at: CoreAt,
@@ -154,7 +154,7 @@ felix_uring_protocol::named_enum! {
 
 /// The cluster size, workload and fault rates of this run, drawn from the seed.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub(crate) struct Plan {
     pub nodes: usize,
     pub cores: usize,
     pub requests: usize,
@@ -179,7 +179,7 @@ pub struct Plan {
 
 /// The simulator state that all brokers share, and that survives their crashes.
 #[derive(Debug)]
-pub struct Env {
+pub(crate) struct Env {
     pub now_us: u64,
     pub queue: Queue<Event>,
     pub random: Random,
@@ -249,7 +249,7 @@ impl Env {
         self.network.cores[node]
     }
 
-    pub fn count_fault(&mut self, fault: Fault) {
+    pub(crate) fn count_fault(&mut self, fault: Fault) {
         *self.faults.entry(fault).or_default() += 1;
     }
 
@@ -267,17 +267,17 @@ impl Env {
     }
 
     /// Schedules `input` to reach the core `at` after `after_us` of virtual time.
-    pub fn to_core(&mut self, after_us: u64, at: CoreAt, input: CoreInput) {
+    pub(crate) fn to_core(&mut self, after_us: u64, at: CoreAt, input: CoreInput) {
         self.schedule(after_us, Event::Core { at, input });
     }
 
     /// A broker's wall clock, microseconds since 1970.
-    pub fn wall_us(&self, node: usize) -> u64 {
+    pub(crate) fn wall_us(&self, node: usize) -> u64 {
         const START_US: u64 = 1_700_000_000_000_000;
         (START_US + self.now_us).saturating_add_signed(self.wall_offset_us[node])
     }
 
-    pub fn note(&self, line: impl FnOnce() -> String) {
+    pub(crate) fn note(&self, line: impl FnOnce() -> String) {
         self.trace.note(self.now_us, line);
     }
 }

@@ -14,7 +14,7 @@ const LONGEST_US: u64 = 6_000_000;
 
 /// The point of a disk write at which a broker crashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DiskCrash {
+pub(crate) enum DiskCrash {
     /// While the commit group is being written.
     AtWrite,
     /// After the sync, before any completion is delivered.
@@ -23,7 +23,7 @@ pub enum DiskCrash {
 
 impl Plan {
     /// Draws a run's cluster size, workload and fault rates from its seed.
-    pub fn draw(choices: &mut Choices, upkeep: &mut Choices) -> Self {
+    pub(crate) fn draw(choices: &mut Choices, upkeep: &mut Choices) -> Self {
         let nodes = choices.between(3, 5) as usize;
         let is_calm = choices.chance(100);
         let rate = |choices: &mut Choices, most: u64| match is_calm {
@@ -54,7 +54,7 @@ impl Plan {
 
 impl Env {
     /// Whether the commit group that starts now fails.
-    pub fn draw_disk_fault(&mut self, node: usize) -> bool {
+    pub(crate) fn draw_disk_fault(&mut self, node: usize) -> bool {
         let planned = self.next_group_fails[node].take();
         let fault = planned.filter(|_| self.may_inject);
         fault.inspect(|it| self.count_fault(*it)).is_some()
@@ -89,7 +89,7 @@ impl Env {
     }
 
     /// The point in the current commit group's write at which the broker is to crash, if a crash is due.
-    pub fn take_disk_crash(&mut self, node: usize) -> Option<DiskCrash> {
+    pub(crate) fn take_disk_crash(&mut self, node: usize) -> Option<DiskCrash> {
         let (groups, crash) = self.disk_crash[node].take().filter(|_| self.may_inject)?;
         if groups > 0 {
             self.disk_crash[node] = Some((groups - 1, crash));
@@ -106,7 +106,7 @@ impl Env {
 
 impl World {
     /// Injects one random fault.
-    pub fn strike(&mut self) {
+    pub(crate) fn strike(&mut self) {
         let nodes = self.env.plan.nodes;
         let node = self.env.random.faults.index(nodes);
         let for_us = self.env.random.faults.between(20_000, LONGEST_US);
@@ -226,7 +226,7 @@ impl World {
 
     /// Sometimes destroys the state of a log of a broker that is starting, so that it must be rebuilt. It picks only
     /// followers, and one replica of a shard at a time. The `rot` module damages records, on all replicas.
-    pub fn maybe_rot(&mut self, node: usize, journals: &mut [Journal]) {
+    pub(crate) fn maybe_rot(&mut self, node: usize, journals: &mut [Journal]) {
         // `mended` reads the cores' disks. Without them, this broker's earlier damage would seem to be repaired.
         self.swap_journals(node, journals);
         self.maybe_destroy_state(node);
@@ -267,7 +267,7 @@ impl World {
 
     /// Whether every replica of the shard that lost records to a fault or a rebuild is back at its end offset from
     /// before the loss.
-    pub fn mended(&mut self, shard: usize) -> bool {
+    pub(crate) fn mended(&mut self, shard: usize) -> bool {
         if self.rot.affects(shard)
             || (0..self.env.plan.nodes).any(|node| self.is_refilling(shard, node))
         {
@@ -305,7 +305,7 @@ impl World {
     }
 
     /// Clears the faults that make a broker's network slow, or its disk slow or full.
-    pub fn mend(&mut self, node: usize) {
+    pub(crate) fn mend(&mut self, node: usize) {
         self.env.disk_factor[node] = 1;
         self.env.slow_factor[node] = 1;
         self.env.disk_is_full[node] = false;

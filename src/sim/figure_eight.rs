@@ -18,14 +18,14 @@ use super::operator::Replacement;
 use super::world::World;
 
 /// The script needs five replicas: two that hold the first record, and three as the second leader's majority.
-pub const MEMBERS: usize = 5;
+pub(crate) const MEMBERS: usize = 5;
 /// How long each network partition lasts; longer than any step of the script needs it.
 const CUT_US: u64 = 4_000_000;
 /// How many times the script polls for a step's completion before it is abandoned.
 const MOST_LOOKS: u32 = 250;
 
 #[derive(Debug, Clone)]
-pub struct FigureEight {
+pub(crate) struct FigureEight {
     shard: usize,
     step: Step,
     looks: u32,
@@ -50,7 +50,7 @@ enum Step {
 
 impl World {
     /// Starts the script if all five replicas are up and no move or repair of the shard is in progress.
-    pub fn begin_figure_eight(&mut self, shard: usize) -> bool {
+    pub(crate) fn begin_figure_eight(&mut self, shard: usize) -> bool {
         let current = self.env.catalog.current(shard).clone();
         let is_whole = current
             .replicas
@@ -72,7 +72,7 @@ impl World {
     }
 
     /// Advances the script by one step, or polls again.
-    pub fn on_figure_eight(&mut self) {
+    pub(crate) fn on_figure_eight(&mut self) {
         let Some(FigureEight { shard, step, looks }) = self.figure_eight.take() else {
             return;
         };

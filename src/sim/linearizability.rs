@@ -9,11 +9,11 @@ use std::hash::Hash;
 use std::ops::Range;
 
 /// The end time of an unanswered operation. Such an operation may take effect at any time after its start, or never.
-pub const NEVER: u64 = u64::MAX;
+pub(crate) const NEVER: u64 = u64::MAX;
 
 /// The operations that are not ordered yet, by their index.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Unordered {
+pub(crate) struct Unordered {
     /// The operations that may come next in the order.
     pub ready: Vec<usize>,
     /// The operations that started after one in `ready` had ended.
@@ -35,7 +35,7 @@ impl Unordered {
 
 /// The result of a [`search`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub(crate) enum Verdict {
     /// Some order explains every answer.
     Linearizable,
     /// No order explains the answers of the first `n` operations, where `n` is this value.
@@ -48,7 +48,7 @@ pub enum Verdict {
 ///
 /// `successors` lists the ready operations whose answers fit a state, each with the state that it leads to. The last
 /// entry of that list is tried first.
-pub fn search<S: Clone + Default + Eq + Hash>(
+pub(crate) fn search<S: Clone + Default + Eq + Hash>(
     spans: &[Range<u64>],
     max_steps: usize,
     successors: impl Fn(&S, &Unordered) -> Vec<(usize, S)>,

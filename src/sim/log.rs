@@ -4,11 +4,11 @@ use bytes::Bytes;
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
 /// The most entries in a generation history; the oldest are dropped first.
-pub const HISTORY_BOUND: usize = 1024;
+pub(crate) const HISTORY_BOUND: usize = 1024;
 
 /// One log of one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LogKey {
+pub(crate) struct LogKey {
     /// The shard's index in the simulated catalog.
     pub shard: usize,
     pub log: SimLog,
@@ -22,7 +22,7 @@ impl LogKey {
 
 /// [`ReplicaLog`] with `Ord`, so that maps keyed by it iterate in the same order in every run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum SimLog {
+pub(crate) enum SimLog {
     Stream,
     Cache,
     GroupCursors,
@@ -31,7 +31,7 @@ pub enum SimLog {
 }
 
 impl SimLog {
-    pub fn of(log: ReplicaLog) -> Self {
+    pub(crate) fn of(log: ReplicaLog) -> Self {
         match log {
             ReplicaLog::Stream => Self::Stream,
             ReplicaLog::Cache => Self::Cache,
@@ -42,11 +42,11 @@ impl SimLog {
     }
 
     /// Whether this is a shard's main log, and not a companion log.
-    pub fn is_main(self) -> bool {
+    pub(crate) fn is_main(self) -> bool {
         matches!(self, Self::Stream | Self::Cache)
     }
 
-    pub fn wire(self) -> ReplicaLog {
+    pub(crate) fn wire(self) -> ReplicaLog {
         match self {
             Self::Stream => ReplicaLog::Stream,
             Self::Cache => ReplicaLog::Cache,
@@ -59,7 +59,7 @@ impl SimLog {
 
 /// An entry of a log's generation history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Began {
+pub(crate) struct Began {
     pub generation: u64,
     pub start: u64,
     /// The leader's index in the simulated catalog.
@@ -68,7 +68,7 @@ pub struct Began {
 
 /// One log in memory: its records, base, accepted generation and generation history.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LogImage {
+pub(crate) struct LogImage {
     /// Whether any change has ever been applied to the log.
     pub exists: bool,
     pub base: u64,
@@ -81,17 +81,17 @@ pub struct LogImage {
 }
 
 impl LogImage {
-    pub fn tail(&self) -> u64 {
+    pub(crate) fn tail(&self) -> u64 {
         self.base + self.records.len() as u64
     }
 
-    pub fn record(&self, offset: u64) -> Option<&Bytes> {
+    pub(crate) fn record(&self, offset: u64) -> Option<&Bytes> {
         self.records.get(offset.checked_sub(self.base)? as usize)
     }
 
     /// The newest generation in the history, and the end offset. To replace a leader, an operator promotes the replica
     /// with the highest pair.
-    pub fn rank(&self) -> (u64, u64) {
+    pub(crate) fn rank(&self) -> (u64, u64) {
         let generation = self.history.last().map_or(0, |entry| entry.generation);
         (generation, self.tail())
     }
@@ -127,7 +127,7 @@ impl LogImage {
         changes
     }
 
-    pub fn apply(&mut self, change: &Change) {
+    pub(crate) fn apply(&mut self, change: &Change) {
         self.exists = true;
         match change {
             Change::Append {
@@ -185,7 +185,7 @@ impl LogImage {
 
 /// One write to a log: an append, or an event such as a truncation.
 #[derive(Debug, Clone)]
-pub enum Change {
+pub(crate) enum Change {
     Append {
         generation: u64,
         first: u64,

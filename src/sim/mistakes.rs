@@ -31,7 +31,7 @@ enum Mistake {
 
 impl World {
     /// Chooses at random whether, when and to which brokers invalid catalog files are given in this run.
-    pub fn plan_mistakes(&mut self) {
+    pub(crate) fn plan_mistakes(&mut self) {
         let mistakes = &mut self.env.random.mistakes;
         if !mistakes.chance(RUNS_PER_MILLE) {
             return;
@@ -44,7 +44,7 @@ impl World {
     }
 
     /// Gives a running broker an invalid file for one reload. The right file is back before the next reload.
-    pub fn put_wrong_file(&mut self, node: usize) {
+    pub(crate) fn put_wrong_file(&mut self, node: usize) {
         let view = self.nodes[node].first().and_then(|core| core.view);
         let Some(running) = view.filter(|_| self.is_up(node) && self.env.may_inject) else {
             return;

@@ -20,7 +20,7 @@ use super::world::World;
 const MOST_LOOKS: u32 = 40;
 
 #[derive(Debug, Clone)]
-pub struct PlannedMove {
+pub(crate) struct PlannedMove {
     step: Step,
     /// The new leader.
     to: usize,
@@ -50,7 +50,7 @@ enum Step {
 impl PlannedMove {
     /// The replica sets whose logs the operator compares to choose a leader in a failover. The compared replicas must
     /// overlap every majority of each set.
-    pub fn sets(&self, current: &[usize]) -> Vec<Vec<usize>> {
+    pub(crate) fn sets(&self, current: &[usize]) -> Vec<Vec<usize>> {
         let mut sets = vec![self.former.clone(), current.to_vec(), self.all.clone()];
         sets.retain(|set| !set.is_empty());
         if self.step == Step::Switched {
@@ -61,21 +61,21 @@ impl PlannedMove {
     }
 
     /// Notes that a failover has interrupted the move and restored the full replica set.
-    pub fn after_replacement(&mut self, narrowed: &[usize]) {
+    pub(crate) fn after_replacement(&mut self, narrowed: &[usize]) {
         if self.step != Step::Widened {
             self.former = narrowed.to_vec();
         }
         (self.step, self.held) = (Step::Widened, None);
     }
 
-    pub fn holders(&self) -> Vec<usize> {
+    pub(crate) fn holders(&self) -> Vec<usize> {
         self.all.clone()
     }
 }
 
 impl World {
     /// Starts a move by narrowing the replica set to the leader and one random follower.
-    pub fn begin_move(&mut self, shard: usize) {
+    pub(crate) fn begin_move(&mut self, shard: usize) {
         let current = self.env.catalog.current(shard).clone();
         if self.moves.contains_key(&shard) || self.held[current.leader] || !self.mended(shard) {
             return;
@@ -109,7 +109,7 @@ impl World {
     }
 
     /// Polls the move, and takes its next step if the current one is complete.
-    pub fn move_on(&mut self, shard: usize) {
+    pub(crate) fn move_on(&mut self, shard: usize) {
         let current = self.env.catalog.current(shard).clone();
         let Some(mut planned) = self.moves.get(&shard).cloned() else {
             return;
@@ -153,7 +153,7 @@ impl World {
     }
 
     /// Whether the shard's leader takes writes at the newest generation.
-    pub fn leads_openly(&self, shard: usize) -> bool {
+    pub(crate) fn leads_openly(&self, shard: usize) -> bool {
         let current = self.env.catalog.current(shard);
         let owner = &self.nodes[current.leader][self.env.core_of(current.leader, shard)];
         self.is_up(current.leader) && owner.leads_openly(shard, current.generation)

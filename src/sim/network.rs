@@ -14,23 +14,23 @@ use super::env::{CoreAt, Env, Event, Fault};
 use super::links::Link;
 
 /// An end closes its connection after this long without a packet.
-pub const IDLE_TIMEOUT_US: u64 = 2_000_000;
+pub(crate) const IDLE_TIMEOUT_US: u64 = 2_000_000;
 /// How long the transport retries a dial.
 const DIAL_PATIENCE_US: u64 = 3_000_000;
 const DIAL_RETRY_US: u64 = 300_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ConnId(pub u32);
+pub(crate) struct ConnId(pub u32);
 
 /// One end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Side {
+pub(crate) enum Side {
     Dialler,
     Listener,
 }
 
 impl Side {
-    pub fn other(self) -> Self {
+    pub(crate) fn other(self) -> Self {
         match self {
             Self::Dialler => Self::Listener,
             Self::Listener => Self::Dialler,
@@ -70,7 +70,7 @@ struct Conn {
 
 /// An event that the network delivers to one end of a connection.
 #[derive(Debug)]
-pub enum Arrival {
+pub(crate) enum Arrival {
     /// The dialler's handshake is complete.
     Connected,
     /// A peer has connected.
@@ -83,7 +83,7 @@ pub enum Arrival {
 
 /// A scheduled event of the network.
 #[derive(Debug)]
-pub enum NetworkEvent {
+pub(crate) enum NetworkEvent {
     DialAttempt {
         conn: ConnId,
         until_us: u64,
@@ -120,7 +120,7 @@ pub enum NetworkEvent {
 
 /// The connections between brokers, and the *cuts*: one-way network partitions between two nodes.
 #[derive(Debug)]
-pub struct Network {
+pub(crate) struct Network {
     conns: Vec<Conn>,
     pub(super) is_paused: Vec<bool>,
     /// By sending and receiving node: the time until which packets are blocked, or 0 if there is no cut.
@@ -137,7 +137,7 @@ pub struct Network {
 }
 
 impl Network {
-    pub fn new(latency_us: Vec<Vec<u64>>, cores: usize) -> Self {
+    pub(crate) fn new(latency_us: Vec<Vec<u64>>, cores: usize) -> Self {
         let nodes = latency_us.len();
         let links_from = |delays: Vec<u64>| delays.into_iter().map(Link::with_delay).collect();
         Self {
@@ -165,7 +165,7 @@ impl Network {
     }
 
     /// The broker and core at one end.
-    pub fn place(&self, id: ConnId, side: Side) -> CoreAt {
+    pub(crate) fn place(&self, id: ConnId, side: Side) -> CoreAt {
         self.conns[id.0 as usize].ends[side as usize].at
     }
 
@@ -180,7 +180,7 @@ impl Network {
         Vec::from_iter(ends.filter(|&(id, side)| self.place(id, side).node == node))
     }
 
-    pub fn is_cut(&self, from: usize, to: usize, now_us: u64) -> bool {
+    pub(crate) fn is_cut(&self, from: usize, to: usize, now_us: u64) -> bool {
         self.cut_until_us[from][to] > now_us
     }
 
@@ -195,7 +195,7 @@ impl Network {
     }
 
     /// The connections with both ends open; fault injection picks one of them to break.
-    pub fn open_conns(&self) -> Vec<ConnId> {
+    pub(crate) fn open_conns(&self) -> Vec<ConnId> {
         let open = |conn: &Conn| conn.ends.iter().all(|end| end.state == EndState::Open);
         (0..self.conns.len())
             .filter(|&i| open(&self.conns[i]))
@@ -213,7 +213,7 @@ impl Env {
     }
 
     /// Opens a connection to a random core of broker `to`, as an older release takes it on any core.
-    pub fn dial(&mut self, from: CoreAt, to: usize) -> ConnId {
+    pub(crate) fn dial(&mut self, from: CoreAt, to: usize) -> ConnId {
         let cores = self.cores(to);
         let target = CoreAt {
             node: to,
@@ -238,7 +238,7 @@ impl Env {
     }
 
     /// Sends bytes on a stream. Returns false if this end is not open.
-    pub fn send(&mut self, id: ConnId, from: Side, stream: u8, bytes: Bytes) -> bool {
+    pub(crate) fn send(&mut self, id: ConnId, from: Side, stream: u8, bytes: Bytes) -> bool {
         let to = from.other();
         if self.network.end(id, from).state != EndState::Open {
             return false;
@@ -279,7 +279,7 @@ impl Env {
     }
 
     /// Closes one end. The other end is notified, or times out if a network partition is between them.
-    pub fn close(&mut self, id: ConnId, side: Side) {
+    pub(crate) fn close(&mut self, id: ConnId, side: Side) {
         let end = self.network.end(id, side);
         if end.state == EndState::Closed {
             return;
@@ -300,7 +300,7 @@ impl Env {
     }
 
     /// Drops the connections of a dead process without a close frame, so its peers time out.
-    pub fn drop_ends_of(&mut self, node: usize) {
+    pub(crate) fn drop_ends_of(&mut self, node: usize) {
         self.network.links[node].iter_mut().for_each(Link::clear);
         for (id, side) in self.network.ends_at(node) {
             // What still queues for a narrow link dies with the process.
@@ -317,7 +317,7 @@ impl Env {
     }
 
     /// Packets from `from` do not reach `to` for a while.
-    pub fn cut(&mut self, from: usize, to: usize, for_us: u64) {
+    pub(crate) fn cut(&mut self, from: usize, to: usize, for_us: u64) {
         if !self.network.is_cut(from, to, self.now_us) {
             self.network.cut_since_us[from][to] = self.now_us;
         }
@@ -336,7 +336,7 @@ impl Env {
         self.cut(other, one, for_us);
     }
 
-    pub fn heal_cuts(&mut self) {
+    pub(crate) fn heal_cuts(&mut self) {
         for row in &mut self.network.cut_until_us {
             row.fill(0);
         }
@@ -344,7 +344,7 @@ impl Env {
 
     /// Times out the connections between two nodes, after a cut from `from` to `to`. `to` usually notices first,
     /// because it receives nothing.
-    pub fn silence(&mut self, from: usize, to: usize) {
+    pub(crate) fn silence(&mut self, from: usize, to: usize) {
         for (id, side) in self.network.ends_at(to) {
             if self.network.nodes(id, side) == (to, from) {
                 let soon = self.random.network.below(200_000);
@@ -356,7 +356,7 @@ impl Env {
     }
 
     /// Breaks a connection. Each end notices after its own random delay.
-    pub fn drop_connection(&mut self, id: ConnId) {
+    pub(crate) fn drop_connection(&mut self, id: ConnId) {
         for side in [Side::Dialler, Side::Listener] {
             let most_us = *self.random.network.pick(&[5_000, 500_000]);
             let after_us = self.random.network.below(most_us);
@@ -365,7 +365,7 @@ impl Env {
     }
 
     /// Times out all connections of a broker that is paused for longer than the idle timeout.
-    pub fn silence_node_later(&mut self, node: usize) {
+    pub(crate) fn silence_node_later(&mut self, node: usize) {
         for (id, side) in self.network.ends_at(node) {
             let after_us = IDLE_TIMEOUT_US + self.random.network.below(200_000);
             self.notice_later(id, side, after_us, CloseCause::TimedOut);
@@ -375,7 +375,7 @@ impl Env {
 
     /// Breaks a connection in the middle of a broker's message: part of the bytes in flight arrive, then both ends
     /// close.
-    pub fn reset_inside_frame(&mut self, id: ConnId) {
+    pub(crate) fn reset_inside_frame(&mut self, id: ConnId) {
         self.count_fault(Fault::ResetMidFrame);
         let cut = self.random.network.number();
         self.network.conn(id).is_broken = true;
@@ -393,7 +393,10 @@ impl Env {
     }
 
     /// Handles a network event. Returns what it delivers to a core, if anything.
-    pub fn on_network(&mut self, event: NetworkEvent) -> Option<(CoreAt, ConnId, Side, Arrival)> {
+    pub(crate) fn on_network(
+        &mut self,
+        event: NetworkEvent,
+    ) -> Option<(CoreAt, ConnId, Side, Arrival)> {
         match event {
             NetworkEvent::DialAttempt { conn, until_us } => self.on_dial(conn, until_us),
             NetworkEvent::Established { conn } => {

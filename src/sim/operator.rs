@@ -18,14 +18,14 @@ type Seen = (usize, (u64, u64));
 
 /// A leader being replaced.
 #[derive(Debug, Clone, Copy)]
-pub struct Replacement {
+pub(crate) struct Replacement {
     pub shard: usize,
     pub old: usize,
 }
 
 impl World {
     /// One random operator action: gives a replicated shard a new generation, or moves an unreplicated shard.
-    pub fn operate_once(&mut self) {
+    pub(crate) fn operate_once(&mut self) {
         let shards = self.env.catalog.shards.len();
         let drawn = self.env.random.schedule.index(shards);
         let drawn = self.env.preferred_shard(drawn);
@@ -116,7 +116,7 @@ impl World {
     }
 
     /// Stops the leader, and schedules the choice of its replacement.
-    pub fn stop_leader(&mut self, replacement: Replacement) {
+    pub(crate) fn stop_leader(&mut self, replacement: Replacement) {
         let Replacement { shard, old } = replacement;
         if self.held[old] || !self.env.may_inject {
             return;
@@ -135,7 +135,7 @@ impl World {
 
     /// Promotes a replica in place of the stopped leader, if one qualifies, and then lets the old leader restart.
     /// `reached` lists the replicas whose logs the operator can read; `None` picks them at random.
-    pub fn promote(&mut self, replacement: Replacement, reached: Option<&[usize]>) {
+    pub(crate) fn promote(&mut self, replacement: Replacement, reached: Option<&[usize]>) {
         let Replacement { shard, old } = replacement;
         let current = self.env.catalog.current(shard).clone();
         // A planned move changes the replica set, so acknowledged writes may be on the replicas of an earlier set.
@@ -175,7 +175,11 @@ impl World {
 
     /// The replica set for a new leader: normally `narrowed`, the current set. A planned move shrinks the set to the
     /// leader and its successor, so a promotion during a move restores the full set.
-    pub fn holders_after_replacement(&mut self, shard: usize, narrowed: &[usize]) -> Vec<usize> {
+    pub(crate) fn holders_after_replacement(
+        &mut self,
+        shard: usize,
+        narrowed: &[usize],
+    ) -> Vec<usize> {
         let Some(planned) = self.moves.get_mut(&shard) else {
             return narrowed.to_vec();
         };
@@ -184,7 +188,7 @@ impl World {
     }
 
     /// I35: a promoted replica holds every committed record.
-    pub fn judge_promotion(&mut self, shard: usize, leader: usize) {
+    pub(crate) fn judge_promotion(&mut self, shard: usize, leader: usize) {
         let log = self.env.catalog.shards[shard].main_log();
         let key = LogKey { shard, log };
         let journal = &self.nodes[leader][self.env.core_of(leader, shard)].journal;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 #[derive(Debug)]
-pub struct Queue<E> {
+pub(crate) struct Queue<E> {
     events: BTreeMap<(u64, u64), E>,
     made: u64,
 }
@@ -20,13 +20,13 @@ impl<E> Default for Queue<E> {
 
 impl<E> Queue<E> {
     /// Adds an event at an absolute virtual time in microseconds.
-    pub fn push(&mut self, at_us: u64, event: E) {
+    pub(crate) fn push(&mut self, at_us: u64, event: E) {
         self.made += 1;
         self.events.insert((at_us, self.made), event);
     }
 
     /// The next event and its time.
-    pub fn pop(&mut self) -> Option<(u64, E)> {
+    pub(crate) fn pop(&mut self) -> Option<(u64, E)> {
         self.events.pop_first().map(|((at, _), event)| (at, event))
     }
 

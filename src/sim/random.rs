@@ -8,7 +8,7 @@ use rand::{Rng, SeedableRng};
 
 /// One stream of random numbers, determined by a seed and a stream number.
 #[derive(Debug)]
-pub struct Choices(ChaCha8Rng);
+pub(crate) struct Choices(ChaCha8Rng);
 
 impl Clone for Choices {
     fn clone(&self) -> Self {
@@ -18,23 +18,23 @@ impl Clone for Choices {
 
 impl Choices {
     /// Stream `number` of `seed`.
-    pub fn new(seed: u64, number: u64) -> Self {
+    pub(crate) fn new(seed: u64, number: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         rng.set_stream(number);
         Self(rng)
     }
 
-    pub fn number(&mut self) -> u64 {
+    pub(crate) fn number(&mut self) -> u64 {
         self.0.next_u64()
     }
 
     /// A number below `bound`; 0 when `bound` is 0.
-    pub fn below(&mut self, bound: u64) -> u64 {
+    pub(crate) fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.0.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 
     /// A number in `low ..= high`.
-    pub fn between(&mut self, low: u64, high: u64) -> u64 {
+    pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
@@ -51,24 +51,24 @@ impl Choices {
     }
 
     /// A random index below `len`. `len` must not be 0.
-    pub fn index(&mut self, len: usize) -> usize {
+    pub(crate) fn index(&mut self, len: usize) -> usize {
         self.below(len as u64) as usize
     }
 
     /// True in `per_mille` of 1000 cases.
-    pub fn chance(&mut self, per_mille: u64) -> bool {
+    pub(crate) fn chance(&mut self, per_mille: u64) -> bool {
         self.below(1000) < per_mille
     }
 
     /// A random element of `from`, which must not be empty.
-    pub fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
+    pub(crate) fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
         &from[self.index(from.len())]
     }
 }
 
 /// The random number streams of one run.
 #[derive(Debug)]
-pub struct Random {
+pub(crate) struct Random {
     pub network: Choices,
     pub disk: Choices,
     pub schedule: Choices,
@@ -84,7 +84,7 @@ pub struct Random {
 }
 
 impl Random {
-    pub fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self {
             network: Choices::new(seed, 1),
             disk: Choices::new(seed, 2),

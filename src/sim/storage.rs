@@ -7,6 +7,6 @@
 use storage_uring::sim::{HistoryCounts, run_history};
 
 /// Runs the storage history of a seed. Returns statistics of the run, or the text of the broken invariant.
-pub fn run(seed: u64) -> Result<HistoryCounts, String> {
+pub(crate) fn run(seed: u64) -> Result<HistoryCounts, String> {
     run_history(seed).map_err(|broken| broken.to_string())
 }

@@ -14,7 +14,7 @@ use super::world::World;
 
 /// A scheduled action of the simulated subscriber whose index is `number`.
 #[derive(Debug, Clone, Copy)]
-pub enum SubscriberEvent {
+pub(crate) enum SubscriberEvent {
     /// The subscriber subscribes if it is not connected, and otherwise may disconnect.
     Turn { number: usize },
     /// The subscriber reads `bytes` bytes of the events sent to it. `life` identifies the connection; if that has
@@ -37,7 +37,7 @@ struct Subscriber {
 }
 
 #[derive(Debug, Default)]
-pub struct Subscribers {
+pub(crate) struct Subscribers {
     all: Vec<Subscriber>,
     connections: u32,
     /// Frames that arrived on connections which a scripted scenario opened.

@@ -81,7 +81,7 @@ pub(super) fn mint_with(tenant: &str, sub: &str, perms: Vec<String>) -> String {
 
 /// One request of one client.
 #[derive(Debug)]
-pub struct Request {
+pub(crate) struct Request {
     pub id: u64,
     pub shard: usize,
     pub work: Work,
@@ -89,7 +89,7 @@ pub struct Request {
 }
 
 impl Request {
-    pub fn forward_op(&self) -> ForwardOp {
+    pub(crate) fn forward_op(&self) -> ForwardOp {
         match &self.work {
             Work::Publish(_) => ForwardOp::Publish,
             Work::Cache(request) => request.forward_op(),
@@ -99,7 +99,7 @@ impl Request {
 
 /// The header of a workload record: its request, its index in the batch, and the shard that it was sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RecordMark {
+pub(crate) struct RecordMark {
     pub request: u64,
     pub place: u16,
     pub shard: u16,
@@ -109,7 +109,7 @@ const MARK_BYTES: usize = 12;
 
 impl RecordMark {
     /// Parses the header. `None` if the record has none: an empty value, a short record or a client's commit.
-    pub fn read(record: &[u8]) -> Option<Self> {
+    pub(crate) fn read(record: &[u8]) -> Option<Self> {
         if record.first() == Some(&COMMIT_VERSION) {
             return None;
         }
@@ -148,13 +148,13 @@ pub(super) fn record(request: u64, place: u64, shard: usize, fill: u64) -> Bytes
 }
 
 /// The delta of a counter add. It is unique, so that the record in the log identifies its request.
-pub fn delta_of(id: u64) -> i64 {
+pub(crate) fn delta_of(id: u64) -> i64 {
     id as i64 + 1
 }
 
 impl Env {
     /// Generates request number `id`: a random publish or cache operation on a random shard.
-    pub fn next_request(&mut self, id: u64) -> Arc<Request> {
+    pub(crate) fn next_request(&mut self, id: u64) -> Arc<Request> {
         let drawn = self.random.workload.index(self.catalog.shards.len());
         let shard = self.preferred_shard(drawn);
         self.request_to(id, shard)
@@ -193,14 +193,14 @@ impl Env {
 
     /// Returns the randomly chosen shard `drawn`, or, 60 % of the time if `plan.prefers_cache` is set, the first cache
     /// shard.
-    pub fn preferred_shard(&mut self, drawn: usize) -> usize {
+    pub(crate) fn preferred_shard(&mut self, drawn: usize) -> usize {
         let cache = self.catalog.shards.iter().position(Shard::is_cache);
         let preferred = cache.filter(|_| self.plan.prefers_cache && self.random.upkeep.chance(600));
         preferred.unwrap_or(drawn)
     }
 
     /// One write for each log that clients write directly (stream, cache, counters), with ids from `id` on.
-    pub fn last_requests(&mut self, id: u64, shard: usize) -> Vec<Arc<Request>> {
+    pub(crate) fn last_requests(&mut self, id: u64, shard: usize) -> Vec<Arc<Request>> {
         let value = record(id, 0, shard, 0);
         let on_last = |operation| {
             let key = "last".into();

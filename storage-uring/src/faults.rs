@@ -65,7 +65,7 @@ pub struct FaultPlan {
 
 /// A `FaultPlan`, with the number of operations of each kind so far.
 #[derive(Debug, Default)]
-pub struct FaultState {
+pub(crate) struct FaultState {
     plan: FaultPlan,
     /// Operations so far, by kind.
     counts: [u64; KINDS],
@@ -73,7 +73,7 @@ pub struct FaultState {
 
 impl FaultState {
     /// Starts `plan` with all operation counts at zero.
-    pub fn new(plan: FaultPlan) -> Self {
+    pub(crate) fn new(plan: FaultPlan) -> Self {
         Self {
             plan,
             ..Self::default()
@@ -81,7 +81,7 @@ impl FaultState {
     }
 
     /// Counts an operation and returns its fault, if any. With `syncs`, a write also counts as a flush.
-    pub fn next(&mut self, op: FaultOp, syncs: bool) -> Option<FaultEffect> {
+    pub(crate) fn next(&mut self, op: FaultOp, syncs: bool) -> Option<FaultEffect> {
         let is_flush = op == FaultOp::Write && syncs;
         self.counts[op as usize] += 1;
         self.counts[FaultOp::Flush as usize] += u64::from(is_flush);
@@ -94,7 +94,7 @@ impl FaultState {
     }
 
     /// Counts a blocking operation and returns its injected error, if any. Sleeps for an injected delay.
-    pub fn error_of_next(&mut self, op: FaultOp) -> std::io::Result<()> {
+    pub(crate) fn error_of_next(&mut self, op: FaultOp) -> std::io::Result<()> {
         match self.next(op, false) {
             Some(FaultEffect::Error(errno)) => Err(std::io::Error::from_raw_os_error(errno)),
             Some(FaultEffect::DelayMs(ms)) => {

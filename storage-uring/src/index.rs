@@ -17,11 +17,11 @@ use crate::segment_index::Span;
 use crate::survey::SegmentId;
 
 /// Record bytes between two index entries of a log.
-pub const INDEX_EVERY_BYTES: u64 = 32 * 1024;
+pub(crate) const INDEX_EVERY_BYTES: u64 = 32 * 1024;
 
 /// One extent the index remembers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct IndexEntry {
+pub(crate) struct IndexEntry {
     /// First offset of the extent.
     pub offset: u64,
     /// Where the extent is.
@@ -44,7 +44,7 @@ pub struct Stretch {
 
 impl Stretch {
     /// Bytes from the start of the stretch's oldest extent to the start of its newest.
-    pub fn span_bytes(&self) -> u64 {
+    pub(crate) fn span_bytes(&self) -> u64 {
         u64::from(self.interval.newest.position - self.first.position)
     }
 }
@@ -76,7 +76,7 @@ impl LogIndex {
     /// `prev` leads to truncated data that may be unreadable. The extent then starts a new interval, so that walks stop
     /// at it and never follow `prev`.
     #[inline(always)]
-    pub fn on_extent(&mut self, offset: u64, place: Place, prev: Place, record_bytes: u64) {
+    pub(crate) fn on_extent(&mut self, offset: u64, place: Place, prev: Place, record_bytes: u64) {
         let before = self.last.unwrap_or(prev);
         let is_full = self.bytes_since_entry >= INDEX_EVERY_BYTES;
         if self.entries.is_empty() || is_full || before != prev {
@@ -120,7 +120,7 @@ impl LogIndex {
     }
 
     /// Forgets everything at or above `offset`, to which the log was truncated.
-    pub fn on_truncate(&mut self, offset: u64) {
+    pub(crate) fn on_truncate(&mut self, offset: u64) {
         let keep = self.entries.partition_point(|entry| entry.offset < offset);
         if let Some(first_cut) = self.entries.get(keep) {
             self.last = Some(first_cut.prev).filter(|prev| prev.is_some());
@@ -139,7 +139,7 @@ impl LogIndex {
     }
 
     /// Drops the entries whose intervals lie wholly below `base`.
-    pub fn on_base(&mut self, base: u64) {
+    pub(crate) fn on_base(&mut self, base: u64) {
         let first_needed = self
             .entries
             .partition_point(|entry| entry.offset <= base)

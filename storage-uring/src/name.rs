@@ -29,7 +29,7 @@ pub enum LogKind {
 
 impl LogKind {
     /// The kind with this number on disk, if there is one.
-    pub fn from_u8(value: u8) -> Option<Self> {
+    pub(crate) fn from_u8(value: u8) -> Option<Self> {
         Some(match value {
             1 => Self::Stream,
             2 => Self::Cache,
@@ -144,7 +144,7 @@ impl LogId {
     }
 
     /// The id of the log whose name `LogName::encode` encodes as `encoded`.
-    pub fn of_encoded(encoded: &[u8]) -> Self {
+    pub(crate) fn of_encoded(encoded: &[u8]) -> Self {
         let digest = Sha256::digest(encoded);
         let mut first = [0u8; 8];
         first.copy_from_slice(&digest[..8]);

@@ -296,7 +296,7 @@ impl Unfaulted {
 }
 
 /// Slabs of one size, reused once nobody reads them any more.
-pub struct SlabPool {
+pub(crate) struct SlabPool {
     slab_bytes: usize,
     keep: usize,
     retired: VecDeque<Arc<Slab>>,
@@ -308,7 +308,7 @@ pub struct SlabPool {
 
 impl SlabPool {
     /// A pool of slabs of `slab_bytes`, which keeps at most `keep` of them for reuse.
-    pub fn new(slab_bytes: usize, keep: usize) -> Self {
+    pub(crate) fn new(slab_bytes: usize, keep: usize) -> Self {
         Self {
             slab_bytes: slab_bytes.next_multiple_of(ALIGN),
             keep: keep.max(1),
@@ -319,12 +319,12 @@ impl SlabPool {
     }
 
     /// Size of the slabs in the pool.
-    pub fn slab_bytes(&self) -> usize {
+    pub(crate) fn slab_bytes(&self) -> usize {
         self.slab_bytes
     }
 
     /// A writer over an *idle* slab (one that no region refers to any more), or else over a new one.
-    pub fn take(&mut self) -> SlabWriter {
+    pub(crate) fn take(&mut self) -> SlabWriter {
         // Oldest first; a slab pinned by a slow reader moves to the back and is checked again later.
         for _ in 0..self.retired.len().min(8) {
             let Some(mut slab) = self.retired.pop_front() else {
@@ -357,7 +357,7 @@ impl SlabPool {
     }
 
     /// Returns a filled slab to the pool; it is reused when its regions are gone.
-    pub fn retire(&mut self, writer: SlabWriter) {
+    pub(crate) fn retire(&mut self, writer: SlabWriter) {
         if writer.slab.len != self.slab_bytes {
             return;
         }

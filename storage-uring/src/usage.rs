@@ -64,7 +64,7 @@ impl LogUse {
 
 /// The data on one commit group that `SegmentTable::on_group` needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct GroupUse {
+pub(crate) struct GroupUse {
     /// The group's number.
     pub group: u64,
     /// Segment and position at which the core log ended before the group.
@@ -147,7 +147,7 @@ impl SegmentUse {
     }
 
     /// The segment as an entry of the list of freed segments.
-    pub fn as_run(&self, seq: u64) -> FreedRun {
+    pub(crate) fn as_run(&self, seq: u64) -> FreedRun {
         let (prev_segment, prev_end) = self.link;
         FreedRun {
             first_seq: seq,
@@ -270,7 +270,7 @@ impl SegmentTable {
     }
 
     /// The oldest segment from `seq` on.
-    pub fn next_from(&self, seq: u64) -> Option<u64> {
+    pub(crate) fn next_from(&self, seq: u64) -> Option<u64> {
         self.segments.range(seq..).next().map(|(seq, _)| *seq)
     }
 
@@ -362,7 +362,7 @@ impl SegmentTable {
     }
 
     /// Sets the record bytes of entry `at` in segment `seq`.
-    pub fn set_bytes(&mut self, seq: u64, at: usize, bytes: u64) {
+    pub(crate) fn set_bytes(&mut self, seq: u64, at: usize, bytes: u64) {
         let segment = self.segments.get_mut(&seq);
         if let Some(entry) = segment.and_then(|segment| segment.logs.get_mut(at)) {
             self.held_bytes = self.held_bytes - entry.bytes + bytes;
@@ -371,7 +371,7 @@ impl SegmentTable {
     }
 
     /// Sets the length of a segment's file.
-    pub fn set_file_bytes(&mut self, seq: u64, bytes: u64) {
+    pub(crate) fn set_file_bytes(&mut self, seq: u64, bytes: u64) {
         if let Some(segment) = self.segments.get_mut(&seq) {
             self.file_bytes = (self.file_bytes + bytes).saturating_sub(segment.file_bytes);
             segment.file_bytes = bytes;
@@ -380,7 +380,7 @@ impl SegmentTable {
 
     /// Updates a segment's entries after its rewrite. Calls `on_dropped` with each log whose `LogUse::bytes` fell, and
     /// by how much.
-    pub fn on_rewritten(
+    pub(crate) fn on_rewritten(
         &mut self,
         seq: u64,
         totals: &RewriteTotals,
@@ -416,7 +416,7 @@ impl SegmentTable {
     }
 
     /// Marks a segment as damaged, so that it is not freed before the damage is repaired or accepted.
-    pub fn mark_damaged(&mut self, seq: u64) {
+    pub(crate) fn mark_damaged(&mut self, seq: u64) {
         self.mark_damage(seq, true);
     }
 
@@ -427,7 +427,7 @@ impl SegmentTable {
     }
 
     /// Adds a durable group, and makes its segment the current one.
-    pub fn on_group(&mut self, seq: u64, group: &GroupUse) {
+    pub(crate) fn on_group(&mut self, seq: u64, group: &GroupUse) {
         if self.current != seq {
             if let Some(done) = self.segments.get_mut(&self.current) {
                 done.logs.sort_unstable_by_key(|entry| entry.log);
@@ -518,7 +518,7 @@ impl SegmentTable {
     /// Handles a truncation of the log to `tail`. Returns the bytes to subtract from its size: all bytes of each entry
     /// that ended above `tail`. How many of them lie below `tail` is unknown, and too high a size would make retention
     /// trim too much.
-    pub fn on_truncate(&mut self, log: LogId, tail: u64) -> u64 {
+    pub(crate) fn on_truncate(&mut self, log: LogId, tail: u64) -> u64 {
         let mut given_up = 0;
         self.each_of(log, |entry| {
             let reaches_below = entry.end <= tail && entry.bytes > 0;
@@ -536,7 +536,7 @@ impl SegmentTable {
 
     /// Lowers one entry's end to `end`, because its log later moved to another core and was truncated there. As in
     /// `on_truncate`, the entry's bytes no longer count.
-    pub fn cut_entry(&mut self, seq: u64, at: usize, end: u64) {
+    pub(crate) fn cut_entry(&mut self, seq: u64, at: usize, end: u64) {
         self.set_bytes(seq, at, 0);
         let segment = self.segments.get_mut(&seq);
         if let Some(entry) = segment.and_then(|segment| segment.logs.get_mut(at)) {
@@ -551,7 +551,7 @@ impl SegmentTable {
     }
 
     /// The log was emptied: nothing of it is needed.
-    pub fn on_place(&mut self, log: LogId) {
+    pub(crate) fn on_place(&mut self, log: LogId) {
         // The damage that stopped a rewrite may have been in this log's records.
         self.forget_failed_rewrites();
         for (seq, segment) in &mut self.segments {

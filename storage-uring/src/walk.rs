@@ -34,7 +34,7 @@ pub(crate) const EXTENT_BYTES: u64 = 72 * 1024;
 
 /// A read the walk needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WantedRead {
+pub(crate) struct WantedRead {
     /// Core directory.
     pub core: u16,
     /// Segment sequence.
@@ -58,7 +58,7 @@ impl WantedRead {
 
 /// The result of one step of a walk.
 #[derive(Debug)]
-pub enum WalkStep {
+pub(crate) enum WalkStep {
     /// Carry this read out and call `step` with the bytes.
     Read(WantedRead),
     /// The walk has finished, with these records.
@@ -101,7 +101,7 @@ pub(crate) struct Unreadable {
 }
 
 /// The state of one walk.
-pub struct ReadWalk {
+pub(crate) struct ReadWalk {
     log: LogId,
     from: u64,
     max_bytes: usize,
@@ -131,7 +131,7 @@ pub struct ReadWalk {
 
 impl ReadWalk {
     /// A walk for the offsets `[from, interval.end)`, which ends early once it has gathered `max_bytes` of payload.
-    pub fn new(log: LogId, from: u64, max_bytes: usize, interval: Interval) -> Self {
+    pub(crate) fn new(log: LogId, from: u64, max_bytes: usize, interval: Interval) -> Self {
         Self {
             log,
             from,
@@ -154,7 +154,7 @@ impl ReadWalk {
     }
 
     /// Like `new`, for a `Stretch`: extents that lie close enough together to be fetched in one device read.
-    pub fn of_stretch(log: LogId, from: u64, max_bytes: usize, stretch: &Stretch) -> Self {
+    pub(crate) fn of_stretch(log: LogId, from: u64, max_bytes: usize, stretch: &Stretch) -> Self {
         let first = u64::from(stretch.first.position);
         let position = first / ALIGN as u64 * ALIGN as u64;
         let end = match stretch.next {
@@ -284,7 +284,10 @@ impl ReadWalk {
     }
 
     /// Continues the walk with the bytes of the last requested read; `None` on the first call.
-    pub fn step(&mut self, input: Option<(WantedRead, Bytes)>) -> Result<WalkStep, ReadError> {
+    pub(crate) fn step(
+        &mut self,
+        input: Option<(WantedRead, Bytes)>,
+    ) -> Result<WalkStep, ReadError> {
         if let Some(read) = self.at_once.take() {
             return Ok(WalkStep::Read(read));
         }

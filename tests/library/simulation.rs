@@ -5,7 +5,7 @@
 use std::io::Write;
 use std::process::Command;
 
-use felix_uring_sim::check::readings::ReadingCounts;
+use felix_uring_sim::ReadingCounts;
 use felix_uring_sim::seeds::kept_seeds;
 use felix_uring_sim::{keep_panics_for_reports, run_seed};
 use serde_json::Value;

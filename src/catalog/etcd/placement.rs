@@ -50,7 +50,7 @@ impl View {
     /// The best *active* broker (registered, and not stopping or being drained) outside `held`. The criteria, in order:
     /// its disk is not full, it is in another zone and rack, it has ample disk space, and its hash score. A broker
     /// whose disk is stalled is never chosen.
-    pub fn next_replica(&self, shard: &ShardId, held: &[NodeId]) -> Option<NodeId> {
+    pub(crate) fn next_replica(&self, shard: &ShardId, held: &[NodeId]) -> Option<NodeId> {
         self.next_replica_among(shard, held, |_| true)
     }
 

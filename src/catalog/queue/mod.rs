@@ -23,8 +23,8 @@ pub(super) use text::read_queue;
 pub use text::{FileKeys, group_warning, parse_delay, parse_timeout};
 
 /// The most groups that one stream declares in `keep_for`. Removed groups stay in force beside them for a grace period.
-pub const MAX_KEPT_GROUPS: usize = 32;
-pub const MAX_RETRY_DELAYS: usize = 32;
+pub(crate) const MAX_KEPT_GROUPS: usize = 32;
+pub(crate) const MAX_RETRY_DELAYS: usize = 32;
 pub const MAX_ATTEMPTS: u32 = 1_000_000;
 const MIN_VISIBILITY_TIMEOUT: Duration = Duration::from_millis(100);
 /// The longest retry delay and visibility timeout.

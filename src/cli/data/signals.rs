@@ -27,7 +27,7 @@ fn status_of(signal: i32) -> i32 {
 }
 
 /// Makes the signals end the first process of a container like any other, until [`on_first`] is called.
-pub fn end_first_process() -> Result<()> {
+pub(crate) fn end_first_process() -> Result<()> {
     for signal in SIGNALS.into_iter().filter(|_| is_first_process()) {
         let condition = Arc::clone(&IS_UNHANDLED);
         signal_hook::flag::register_conditional_shutdown(signal, status_of(signal), condition)

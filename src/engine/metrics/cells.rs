@@ -102,7 +102,7 @@ impl<L: Label> Family<L> {
 }
 
 /// Upper bounds of the histogram buckets in microseconds; one more bucket catches the rest.
-pub const BUCKET_BOUNDS_US: [u64; 20] = [
+pub(crate) const BUCKET_BOUNDS_US: [u64; 20] = [
     50, 100, 200, 300, 500, 750, 1_000, 1_500, 2_000, 3_000, 5_000, 7_500, 10_000, 20_000, 50_000,
     100_000, 250_000, 500_000, 1_000_000, 5_000_000,
 ];
@@ -122,7 +122,7 @@ impl Histogram {
 
     /// `n` events of the same latency, for example the publishes one commit made durable.
     #[inline]
-    pub fn record_many_us(&self, us: u64, n: u64) {
+    pub(crate) fn record_many_us(&self, us: u64, n: u64) {
         let bucket = BUCKET_BOUNDS_US.partition_point(|bound| *bound < us);
         self.buckets[bucket].add(n);
         self.sum_us.add(us.saturating_mul(n));

@@ -43,7 +43,7 @@ impl HistogramTotals {
     }
 
     /// Upper bound of the bucket that holds the quantile; `None` while empty or above all bounds.
-    pub fn quantile_bound_us(&self, quantile: f64) -> Option<u64> {
+    pub(crate) fn quantile_bound_us(&self, quantile: f64) -> Option<u64> {
         let count = self.count();
         if count == 0 {
             return None;

@@ -30,6 +30,6 @@ pub use snapshot::{
 pub use state::catch_up::CatchUpVerdict;
 pub(crate) use state::catch_up::{Obstacle, PeerBacklog};
 pub(crate) use state::pools::CountedPool;
-pub use state::{DiskLayout, LIVE_SILENCE, NodeInfo, Readiness, SharedState};
+pub use state::{DiskLayout, NodeInfo, Readiness, SharedState};
 pub use status::BrokerStatus;
 pub use writers::WriterCount;

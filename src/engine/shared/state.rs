@@ -28,7 +28,7 @@ use super::{CatalogSnapshot, CorePace, CoreSnapshot, MemberSnapshot, ShardFailur
 use crate::metrics::MetricsHub;
 
 /// A core that has published and then stays silent this long makes `/live` answer 503.
-pub const LIVE_SILENCE: Duration = Duration::from_secs(30);
+pub(crate) const LIVE_SILENCE: Duration = Duration::from_secs(30);
 
 /// Cores publish every second. One that is silent this long is stuck, and its shards time out.
 const READY_SILENCE: Duration = Duration::from_secs(3);
@@ -201,7 +201,7 @@ impl SharedState {
 
     /// A core found another broker than the catalog says at some address: the catalog is to be read
     /// again, without waiting for the next look at it.
-    pub fn ask_for_catalog(&self) {
+    pub(crate) fn ask_for_catalog(&self) {
         self.catalog_wanted.store(true, Ordering::Release);
     }
 
@@ -277,7 +277,7 @@ impl SharedState {
     }
 
     /// With a catalog file: a restore has begun to write a shard that had no records here.
-    pub fn note_restored(&self, shard: &ShardId) {
+    pub(crate) fn note_restored(&self, shard: &ShardId) {
         self.restored.lock().insert(shard.clone());
     }
 
@@ -448,7 +448,7 @@ impl SharedState {
     }
 
     pub(crate) fn short_disk(&self, core: usize) -> Option<Arc<ShortDisk>> {
-        lock(self.short_disks.get(core)?).clone()
+        self.short_disks.get(core)?.lock().clone()
     }
 
     pub(crate) fn set_short_disk(&self, core: usize, disk: Option<ShortDisk>) {

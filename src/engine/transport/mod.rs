@@ -14,7 +14,7 @@ use quinn_proto::{ConnectionError, EcnCodepoint, TransportErrorCode};
 use rustls::pki_types::CertificateDer;
 
 pub use quinn_proto::{Side, StreamId};
-pub use settings::{LARGEST_PROBED_UDP_PAYLOAD_BYTES, MAX_HELLO_BYTES, SetupError};
+pub use settings::{MAX_HELLO_BYTES, SetupError};
 
 /// Identifies one connection of one pump. An id is never reused for a later connection, so a command with a
 /// stale id is harmless.

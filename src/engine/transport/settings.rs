@@ -17,7 +17,7 @@ pub const MAX_HELLO_BYTES: usize = 16 * 1024;
 
 /// Default upper bound of path MTU discovery: the payload of a 9000-byte jumbo frame. Most of QUIC's CPU cost
 /// is per packet, not per byte.
-pub const LARGEST_PROBED_UDP_PAYLOAD_BYTES: u16 = 8_952;
+pub(crate) const LARGEST_PROBED_UDP_PAYLOAD_BYTES: u16 = 8_952;
 
 /// How long a broker may delay an acknowledgement to another. A lost packet with none behind it is resent only after a
 /// probe timeout, which includes this delay; QUIC's default is 25 ms.

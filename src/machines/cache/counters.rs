@@ -168,7 +168,10 @@ impl CounterIndex {
     /// Stages a checkpoint for the counter of `record`, which lies below the cut, unless the
     /// counter has one above the cut or in flight. The checkpoint's sum includes the adds staged
     /// before it.
-    pub fn stage_checkpoint(&mut self, record: &[u8]) -> Result<Copy<StagedAdd>, RecordFault> {
+    pub(crate) fn stage_checkpoint(
+        &mut self,
+        record: &[u8],
+    ) -> Result<Copy<StagedAdd>, RecordFault> {
         let (CounterRecord::Delta { key, .. } | CounterRecord::Checkpoint { key, .. }) =
             CounterRecord::decode(record)?;
         let counter = self.sums.get(key);

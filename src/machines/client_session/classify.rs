@@ -210,7 +210,7 @@ pub(super) fn frame_too_large(limit_bytes: u32) -> String {
 }
 
 /// Classifies a frame that was discarded for exceeding the size limit.
-pub fn classify_oversize(oversize: &Oversize) -> Incoming {
+pub(crate) fn classify_oversize(oversize: &Oversize) -> Incoming {
     match oversize.request_id() {
         Some(request_id) => Incoming::OversizePublish { request_id },
         None => Incoming::Unreadable {

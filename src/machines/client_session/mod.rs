@@ -18,8 +18,8 @@ mod widths;
 
 pub use cache_routes::CacheRoutes;
 pub use classify::{
-    Incoming, PublishReply, Requested, classify, classify_error, classify_oversize,
-    classify_oversize_beyond, classify_publish,
+    Incoming, PublishReply, Requested, classify, classify_error, classify_oversize_beyond,
+    classify_publish,
 };
 pub use connection::{ConnectionClose, ConnectionSession};
 pub use isolation::{Isolation, IsolationDetector};
@@ -31,4 +31,4 @@ pub use stream::{
 };
 pub use subscribe_frames::{EventStreamEnd, cursor_error, event_stream_end, subscribed, watch_end};
 pub use watch_resumes::WatchResumes;
-pub use widths::{DeclaredWidths, MAX_DECLARED_WIDTHS, TooManyWidths, Width};
+pub use widths::{DeclaredWidths, TooManyWidths, Width};

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use felix_uring_protocol::wire::routing::Routing;
 
 /// The most streams of the catalog whose width one QUIC stream may declare.
-pub const MAX_DECLARED_WIDTHS: usize = 4096;
+pub(crate) const MAX_DECLARED_WIDTHS: usize = 4096;
 
 /// How many shards a stream has, and how keys choose one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -122,7 +122,7 @@ pub fn of_dead_key(key: &str) -> Result<(u64, &str), EntryFault> {
 }
 
 /// Encodes a position and its generation as a value of the cursor log.
-pub fn position_value(position: u64, generation: Generation) -> Bytes {
+pub(crate) fn position_value(position: u64, generation: Generation) -> Bytes {
     let mut value = BytesMut::with_capacity(POSITION_BYTES);
     value.put_u64_le(position);
     value.put_u64_le(generation.0);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes};
 
 /// The size of an encoded list. A longer one leaves out the streams that have the most groups.
-pub const MAX_NAMES_BYTES: usize = 1 << 20;
+pub(crate) const MAX_NAMES_BYTES: usize = 1 << 20;
 
 /// What a broker last knew of a group. Of two sightings the greater one holds, so the order of their arrival does not
 /// matter, and neither does the broker from which they come.

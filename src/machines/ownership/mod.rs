@@ -207,7 +207,7 @@ pub fn route_local(view: Option<ShardView<'_>>, load: Load, is_allowed: bool) ->
 
 /// A shard's replica set in this broker's view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReplicaSetView<'a> {
+pub(crate) struct ReplicaSetView<'a> {
     pub generation: Generation,
     pub leader: Option<&'a NodeId>,
     /// The replica set, including the leader.
@@ -220,7 +220,7 @@ pub struct ReplicaSetView<'a> {
 /// `accepted` is the newest generation that this broker has persisted for the log. The generation is checked first so
 /// that a new replica with a stale catalog answers with a retryable error, and so that even a broker that left the
 /// replica set fences an outdated leader.
-pub fn check_replication(
+pub(crate) fn check_replication(
     me: &NodeId,
     sender: &str,
     view: Option<ReplicaSetView<'_>>,

@@ -24,7 +24,7 @@ use super::outcome::{ForwardKind, NotLeader, PeerError, SendResult};
 
 pub use heartbeat::{Heartbeat, PINGS_TO_SILENCE};
 pub use link::PeerLink;
-pub use streams::{ALL_STREAMS, MAX_STREAMS, REPLICATION_SLOT, StreamSlot, Streams};
+pub use streams::{ALL_STREAMS, REPLICATION_SLOT, StreamSlot, Streams};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LinkLimits {

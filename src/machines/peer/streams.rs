@@ -9,7 +9,7 @@ use std::ops::Range;
 use crate::shares::Tenant;
 
 /// The most streams of a connection, not counting those kept for replication.
-pub const MAX_STREAMS: usize = 8;
+pub(crate) const MAX_STREAMS: usize = 8;
 
 /// Streams of a connection that are kept for replication.
 const REPLICATION_STREAMS: usize = 8;

@@ -13,7 +13,7 @@
 use felix_uring_protocol::ids::{Generation, NodeId};
 
 /// The most entries kept; the oldest are dropped first.
-pub const MAX_HISTORY_ENTRIES: usize = 1024;
+pub(crate) const MAX_HISTORY_ENTRIES: usize = 1024;
 
 /// Records from `start` up to the next entry's start were appended under `generation`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -101,7 +101,7 @@ impl History {
     }
 
     /// The log's base rose to `base`: drops the entries that have no records left, except the newest.
-    pub fn raise_base(&mut self, base: u64) {
+    pub(crate) fn raise_base(&mut self, base: u64) {
         let gone = self
             .entries
             .windows(2)
@@ -128,7 +128,7 @@ impl History {
     }
 
     /// The generation under which the record at `offset` was appended; `None` if no entry starts at or before `offset`.
-    pub fn generation_of(&self, offset: u64) -> Option<Generation> {
+    pub(crate) fn generation_of(&self, offset: u64) -> Option<Generation> {
         let covered = self.entries.partition_point(|entry| entry.start <= offset);
         self.entries[..covered].last().map(|entry| entry.generation)
     }

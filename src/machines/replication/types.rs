@@ -64,7 +64,7 @@ pub const fn is_main(log: ReplicaLog) -> bool {
 /// Whether the log is compacted: its live values are appended again, and the older records then trimmed. Only the
 /// leader compacts, and followers adopt its base. In a stream's main log, a follower instead trims by the retention
 /// limits, and no further than its leader.
-pub const fn is_a_state(log: ReplicaLog) -> bool {
+pub(crate) const fn is_a_state(log: ReplicaLog) -> bool {
     match log {
         ReplicaLog::Cache
         | ReplicaLog::Counters
@@ -297,7 +297,6 @@ impl ReplicateAnswer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use felix_uring_protocol::ids::{Namespace, StreamName, TenantId};
 
     #[test]
     fn a_shard_has_the_logs_of_its_kind_and_no_other() {

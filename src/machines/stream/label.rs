@@ -121,7 +121,7 @@ impl Labels {
     }
 
     /// Replaces the labels by [those of a replicated batch](Self::of_marks), in the same memory.
-    pub fn set_marks(&mut self, marks: Option<&Marks>, skip: usize) {
+    pub(crate) fn set_marks(&mut self, marks: Option<&Marks>, skip: usize) {
         self.set_marks_in_place(marks.map(Marks::view), skip);
     }
 

@@ -19,14 +19,13 @@ mod server;
 pub use client::AdminClient;
 pub use client::{HttpError, HttpResponse, get};
 pub(crate) use guard::Guard;
-pub use server::{AdminServer, MAX_HEAD_BYTES, REQUEST_DEADLINE};
+pub use server::AdminServer;
 
 pub use felix_uring_engine::shared::status::CoreReport;
 pub use felix_uring_engine::shared::{
     AcceptedPeersSnapshot, BehindSnapshot, BrokerStatus, CatalogSnapshot, CertificateConnections,
-    CoreSnapshot, HaltedSnapshot, HeldSnapshot, LIVE_SILENCE, NodeInfo, PathSnapshot, PeerSnapshot,
-    ProcessUsage, Readiness, ReplicationSnapshot, ShardFailure, ShardSnapshot, SharedState,
-    StorageSnapshot,
+    CoreSnapshot, HaltedSnapshot, HeldSnapshot, NodeInfo, PathSnapshot, PeerSnapshot, ProcessUsage,
+    Readiness, ReplicationSnapshot, ShardFailure, ShardSnapshot, SharedState, StorageSnapshot,
 };
 // The rest is for this crate alone.
 pub(crate) use felix_uring_engine::shared::*;

@@ -26,9 +26,9 @@ use super::guard::{Caller, Guard};
 use super::{SharedState, routes};
 
 /// Longest request line and headers, in bytes.
-pub const MAX_HEAD_BYTES: usize = 8 << 10;
+pub(crate) const MAX_HEAD_BYTES: usize = 8 << 10;
 /// A request that is not read and answered within this time is cut.
-pub const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
+pub(crate) const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 /// Bounds the file descriptors that the admin port can take from the storage.
 const MAX_CONNECTIONS: usize = 128;
 /// The first byte of a TLS handshake, with which no HTTP request begins.

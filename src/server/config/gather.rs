@@ -63,7 +63,7 @@ pub(super) fn about(values: &Values, key: &str, rule: &str, remedy: &str) -> Con
 
 /// The variable that injects disk faults, for tests of whole brokers. A release build ignores it
 /// with a warning, like any unknown variable.
-pub const FAULTS_VARIABLE: Option<&str> = if cfg!(debug_assertions) {
+pub(crate) const FAULTS_VARIABLE: Option<&str> = if cfg!(debug_assertions) {
     Some("FELIX_STORAGE_FAULTS")
 } else {
     None

@@ -10,16 +10,16 @@ use felix_uring_protocol::ids::ShardId;
 use shard_executor::InboxSender;
 
 /// Control messages a core may have unread.
-pub const INBOX_CAPACITY: usize = 256;
+pub(crate) const INBOX_CAPACITY: usize = 256;
 
-pub struct Outbox {
+pub(crate) struct Outbox {
     core: InboxSender<Control>,
     pub catalog: Option<Arc<Catalog>>,
     stored: BTreeMap<Arc<ShardId>, ProposalId>,
 }
 
 impl Outbox {
-    pub fn new(core: InboxSender<Control>) -> Self {
+    pub(crate) fn new(core: InboxSender<Control>) -> Self {
         Self {
             core,
             catalog: None,
@@ -27,12 +27,12 @@ impl Outbox {
         }
     }
 
-    pub fn confirm(&mut self, id: ProposalId) {
+    pub(crate) fn confirm(&mut self, id: ProposalId) {
         self.stored.insert(Arc::clone(&id.shard), id);
     }
 
     /// True if something still waits.
-    pub fn flush(&mut self) -> bool {
+    pub(crate) fn flush(&mut self) -> bool {
         let send =
             |message, below| self.core.depth() < below && self.core.try_send(message).is_ok();
         if let Some(catalog) = &self.catalog {

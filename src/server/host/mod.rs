@@ -49,7 +49,7 @@ pub struct CoreEnd {
 }
 
 /// Everything one core starts from. Made on the main thread, moved into the executor.
-pub struct CoreParts {
+pub(crate) struct CoreParts {
     pub index: u16,
     pub settings: Arc<CoreSettings>,
     pub catalog: Arc<Catalog>,

@@ -23,8 +23,9 @@ pub use launch::data_permissions;
 pub use node::{BrokerNode, NodeExit};
 pub use pki::{Authority, NodeCertificates, PkiError, open_or_create_signing_key};
 pub use ports::free_ports;
-pub use process::{ChildProcess, ChildSpec, describe_exit, tail};
+pub(crate) use process::describe_exit;
+pub use process::{ChildProcess, ChildSpec, tail};
 pub use spec::{
-    BrokerProgram, CACHE, ClusterPlan, ClusterSpec, KEY_ID, NAMESPACE, NodePlan, NodeSite, STREAM,
-    ShardedSpec, TENANT,
+    BrokerProgram, CACHE, ClusterSpec, KEY_ID, NAMESPACE, NodePlan, NodeSite, STREAM, ShardedSpec,
+    TENANT,
 };

@@ -168,7 +168,7 @@ impl Drop for ChildProcess {
 }
 
 /// `exit status 3` or `signal 9`, for messages.
-pub fn describe_exit(status: ExitStatus) -> String {
+pub(crate) fn describe_exit(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit status {code}"),
         (None, Some(signal)) => format!("signal {signal}"),

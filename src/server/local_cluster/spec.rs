@@ -156,7 +156,7 @@ pub struct NodePlan {
 
 /// A cluster whose files are written and whose brokers are not started.
 #[derive(Debug, Clone)]
-pub struct ClusterPlan {
+pub(crate) struct ClusterPlan {
     pub dir: PathBuf,
     pub ca: PathBuf,
     pub catalog: PathBuf,
@@ -167,7 +167,7 @@ pub struct ClusterPlan {
 
 impl ClusterPlan {
     /// Writes certificates, keys and the catalog, and picks free ports.
-    pub fn write(spec: &ClusterSpec) -> Result<Self, ClusterError> {
+    pub(crate) fn write(spec: &ClusterSpec) -> Result<Self, ClusterError> {
         std::fs::create_dir_all(&spec.dir)
             .map_err(|source| ClusterError::file(&spec.dir, source))?;
         let dir = std::fs::canonicalize(&spec.dir)

@@ -5,4 +5,5 @@ mod escape;
 mod stderr;
 
 pub use escape::one_line;
-pub use stderr::{Stderr, dropped_lines, flush, start_writer, write_line};
+pub(crate) use stderr::dropped_lines;
+pub use stderr::{Stderr, flush, start_writer, write_line};

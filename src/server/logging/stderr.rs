@@ -93,6 +93,6 @@ pub fn flush() {
     }
 }
 
-pub fn dropped_lines() -> u64 {
+pub(crate) fn dropped_lines() -> u64 {
     DROPPED_LINES.load(Relaxed)
 }

@@ -18,7 +18,7 @@ pub struct DirectoryFacts {
 
 /// A directory that did not pass.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DirectIoFailure {
+pub(crate) struct DirectIoFailure {
     /// Where it is.
     pub place: DirectoryFacts,
     /// What was being done.

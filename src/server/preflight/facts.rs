@@ -26,7 +26,7 @@ pub struct Limit {
 
 /// Which call of a ring probe failed, and how.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RingFailure {
+pub(crate) struct RingFailure {
     /// The system call.
     pub call: &'static str,
     /// Its error number.
@@ -34,7 +34,7 @@ pub struct RingFailure {
 }
 
 /// A host, real or made up.
-pub trait HostFacts {
+pub(crate) trait HostFacts {
     /// `uname -r`.
     fn kernel_release(&self) -> String;
     /// The value of a sysctl, by its dotted name; `None` when the kernel has no such setting.

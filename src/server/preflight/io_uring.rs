@@ -6,15 +6,15 @@ use super::facts::{HostFacts, RingFailure};
 use super::{Check, Remedy};
 
 /// Below this the executor cannot even ask which operations the kernel has.
-pub const MINIMUM_KERNEL: KernelVersion = KernelVersion { major: 5, minor: 8 };
+pub(crate) const MINIMUM_KERNEL: KernelVersion = KernelVersion { major: 5, minor: 8 };
 
 /// The oldest long-term series we would choose today: rings are not charged as locked memory, and
 /// files tell their direct I/O alignment.
-pub const RECOMMENDED_KERNEL: KernelVersion = KernelVersion { major: 6, minor: 1 };
+pub(crate) const RECOMMENDED_KERNEL: KernelVersion = KernelVersion { major: 6, minor: 1 };
 
 /// Major and minor version of a kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct KernelVersion {
+pub(crate) struct KernelVersion {
     /// The 6 of version 6.1.
     pub major: u32,
     /// The 1 of version 6.1.
@@ -29,7 +29,7 @@ impl fmt::Display for KernelVersion {
 
 impl KernelVersion {
     /// Reads the front of a release string like `6.1.0-18-amd64`.
-    pub fn parse(release: &str) -> Option<Self> {
+    pub(crate) fn parse(release: &str) -> Option<Self> {
         let mut parts = release.trim().splitn(3, '.');
         let major = parts.next()?.parse().ok()?;
         let minor = parts.next()?;

@@ -34,13 +34,14 @@ use serde::Serialize;
 use shard_executor::topology::CoreRequest;
 
 pub(crate) use capacity::Demand;
-pub use data_dir::{DirectIoFailure, DirectoryFacts};
-pub use facts::{HostFacts, Limit, Resource, RingFailure};
-pub use io_uring::{KernelVersion, MINIMUM_KERNEL, RECOMMENDED_KERNEL};
+pub use data_dir::DirectoryFacts;
+pub(crate) use facts::HostFacts;
+pub use facts::{Limit, Resource};
+pub(crate) use io_uring::KernelVersion;
 pub(crate) use limits::MAX_CORES;
 pub use limits::raise_soft_limits;
 pub use owner::Owner;
-pub use system::SystemFacts;
+pub(crate) use system::SystemFacts;
 
 /// Exit status of `check` and `serve` on a host that cannot run the broker. Apart from 1 so that a
 /// supervisor can tell "fix the host" from "it broke".
@@ -229,7 +230,7 @@ pub fn cpu_quota() -> Option<f64> {
 }
 
 /// Looks at a given host. Costs a few system calls and one 4 KiB write in the data directory.
-pub fn run_with(facts: &dyn HostFacts, input: &PreflightInput) -> PreflightReport {
+pub(crate) fn run_with(facts: &dyn HostFacts, input: &PreflightInput) -> PreflightReport {
     PreflightReport::of(basic_checks(facts, input, false))
 }
 

@@ -17,7 +17,7 @@ mod direct_io;
 
 /// Reads this host and process.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct SystemFacts;
+pub(crate) struct SystemFacts;
 
 impl HostFacts for SystemFacts {
     fn kernel_release(&self) -> String {

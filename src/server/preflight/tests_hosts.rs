@@ -5,6 +5,8 @@ use std::path::Path;
 
 use shard_executor::topology::{CoreRequest, Cpu, Topology};
 
+use super::data_dir::DirectIoFailure;
+use super::facts::RingFailure;
 use super::*;
 
 /// A good host; a test spoils one thing.

@@ -10,7 +10,7 @@ use quinn_proto::{ConnectionId, ConnectionIdGenerator, EndpointConfig, InvalidCi
 use rand::Rng;
 
 /// Length of every connection id we issue.
-pub const CID_BYTES: usize = 8;
+pub(crate) const CID_BYTES: usize = 8;
 const MAX_CID_BYTES: usize = 20;
 const MIN_INITIAL_BYTES: usize = 1200;
 const LONG_HEADER: u8 = 0x80;

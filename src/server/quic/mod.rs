@@ -27,15 +27,14 @@ mod spread;
 mod wait;
 
 pub use felix_uring_engine::transport::{
-    CloseReason, ConnId, ConnStats, EndpointId, LARGEST_PROBED_UDP_PAYLOAD_BYTES, MAX_HELLO_BYTES,
-    PumpEvent, Read, ReadEnd, Refuser, SetupError, Side, StrayDatagram, StreamError, StreamId,
-    StreamMap, TransportSettings,
+    CloseReason, ConnId, ConnStats, EndpointId, MAX_HELLO_BYTES, PumpEvent, Read, ReadEnd, Refuser,
+    SetupError, Side, StrayDatagram, StreamError, StreamId, StreamMap, TransportSettings,
 };
+pub use keys::SharedKeys;
 pub(crate) use keys::initial_id_for;
-pub use keys::{CID_BYTES, SharedKeys};
 pub use outbox::SendCounters;
 pub use pump::{EndpointSpec, Pump, PumpCounters};
-pub use settings::{MAX_UDP_PAYLOAD_BYTES, PumpConfig, ServerSetup, ServerTls, client_config};
+pub use settings::{PumpConfig, ServerSetup, ServerTls, client_config};
 pub use socket::{DatagramIo, UdpIo, bind_reuseport, bind_udp};
 pub(crate) use spread::Spread;
 pub use wait::SPIN_BUDGET;

@@ -11,7 +11,7 @@ use super::hello::AlpnChoice;
 use super::keys::SharedKeys;
 
 /// Largest UDP payload we offer to receive; what QUIC allows at most.
-pub const MAX_UDP_PAYLOAD_BYTES: u16 = 65_527;
+pub(crate) const MAX_UDP_PAYLOAD_BYTES: u16 = 65_527;
 
 /// TLS of an endpoint that accepts connections.
 #[derive(Clone)]

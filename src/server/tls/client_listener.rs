@@ -64,8 +64,7 @@ impl ClientTls {
     }
 
     /// As [`ClientTls::load`]; a root in the CA file of `peers` is not missed in the chain.
-    #[doc(hidden)]
-    pub fn load_beside(
+    pub(crate) fn load_beside(
         source: &ClientCertSource,
         peers: Option<&PeerTls>,
         now_s: u64,

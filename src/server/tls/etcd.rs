@@ -7,14 +7,17 @@ use super::check::{Demands, judge_pair, read_pair};
 use super::{TlsFault, files};
 
 /// PEM texts.
-#[doc(hidden)]
-pub struct EtcdTls {
+pub(crate) struct EtcdTls {
     pub ca: Vec<u8>,
     pub cert_and_key: Option<[Vec<u8>; 2]>,
 }
 
 impl EtcdTls {
-    pub fn load(ca_file: &Path, pair: Option<&[PathBuf; 2]>, now_s: u64) -> Result<Self, TlsFault> {
+    pub(crate) fn load(
+        ca_file: &Path,
+        pair: Option<&[PathBuf; 2]>,
+        now_s: u64,
+    ) -> Result<Self, TlsFault> {
         let ca = files::read(ca_file)?;
         files::certificates(ca_file, &ca)?;
         let demands = Demands {

@@ -11,8 +11,7 @@ use super::{ClientTls, PeerTls};
 const DAY_S: i64 = 86_400;
 
 /// Follows renewals. Times are in seconds since the epoch.
-#[doc(hidden)]
-pub struct ExpiryWatch {
+pub(crate) struct ExpiryWatch {
     client: ClientTls,
     peers: Arc<PeerTls>,
     admin: Option<ClientTls>,
@@ -22,7 +21,7 @@ pub struct ExpiryWatch {
 }
 
 impl ExpiryWatch {
-    pub fn new(client: ClientTls, peers: Arc<PeerTls>) -> Self {
+    pub(crate) fn new(client: ClientTls, peers: Arc<PeerTls>) -> Self {
         let ca_not_after_s = first_expiry_s(peers.authorities());
         Self {
             client,
@@ -38,7 +37,7 @@ impl ExpiryWatch {
     }
 
     /// Seconds left, by use; negative after the expiry.
-    pub fn remaining_s(&self, now_s: i64) -> Vec<(&'static str, i64)> {
+    pub(crate) fn remaining_s(&self, now_s: i64) -> Vec<(&'static str, i64)> {
         // Without authorities nobody verifies the internal certificate.
         let internal = self.ca_not_after_s.map(|_| &self.peers.shared);
         let admin = self.admin.as_ref().map(|admin| &admin.shared);
@@ -71,7 +70,7 @@ impl ExpiryWatch {
     }
 
     /// The warnings that are due.
-    pub fn poll_warnings(&mut self, now_s: i64) -> Vec<String> {
+    pub(crate) fn poll_warnings(&mut self, now_s: i64) -> Vec<String> {
         let mut warnings = Vec::new();
         for (used_for, left_s) in self.remaining_s(now_s) {
             let warned_at_s = self.warned_at_s.get(used_for);

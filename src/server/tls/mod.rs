@@ -38,10 +38,8 @@ pub use felix_uring_protocol::tls_refusal::{RefusedBy, TlsRefusal};
 
 pub use client_listener::{ClientCertSource, ClientTls};
 pub use dev::{DevCa, IssueRequest, IssuedCert};
-#[doc(hidden)]
-pub use etcd::EtcdTls;
-#[doc(hidden)]
-pub use expiry::ExpiryWatch;
+pub(crate) use etcd::EtcdTls;
+pub(crate) use expiry::ExpiryWatch;
 pub use fault::{TlsFault, TlsFaultKind};
 pub(crate) use identity::host_names_in;
 pub use identity::{certificate_names_node, peer_names};

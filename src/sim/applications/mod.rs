@@ -123,7 +123,7 @@ fn operation_of(record: &[u8]) -> Option<(usize, u64)> {
 impl Applications {
     pub const PROGRAMS: usize = 8;
     /// The number of the watcher, the only program that also reads a second QUIC stream, which carries its events.
-    pub const WATCHER: usize = 7;
+    pub(crate) const WATCHER: usize = 7;
 
     pub fn new(padding: usize) -> Self {
         Self {

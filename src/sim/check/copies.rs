@@ -10,7 +10,7 @@ use crate::disk::{Change, Journal, LogImage, LogKey};
 
 impl Judge {
     /// Checks a change that a follower is about to make to its log.
-    pub fn on_follower_change(
+    pub(crate) fn on_follower_change(
         &mut self,
         catalog: &SimCatalog,
         node: usize,
@@ -171,7 +171,7 @@ impl Judge {
     }
 
     /// Checks a follower's answer against its disk and its leader's log.
-    pub fn on_follower_answer(
+    pub(crate) fn on_follower_answer(
         &mut self,
         catalog: &SimCatalog,
         node: usize,

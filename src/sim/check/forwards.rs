@@ -19,7 +19,7 @@ const SEND_BOUND_US: u64 = 5_000_000;
 const REQUEST_TIMEOUT_US: u64 = 5_000_000;
 
 impl Judge {
-    pub fn on_start(&mut self, request: &Arc<Request>, at: CoreAt, now_us: u64) {
+    pub(crate) fn on_start(&mut self, request: &Arc<Request>, at: CoreAt, now_us: u64) {
         let watched = Watched {
             request: Arc::clone(request),
             at,
@@ -37,7 +37,7 @@ impl Judge {
     }
 
     /// Counts an attempt, whether or not it reaches the network.
-    pub fn on_send(&mut self, id: u64) {
+    pub(crate) fn on_send(&mut self, id: u64) {
         let Some(watched) = self.requests.get_mut(&id) else {
             return;
         };
@@ -51,14 +51,14 @@ impl Judge {
 
     /// Records that an attempt was sent to `node`, which the sender took for the leader of
     /// `generation`.
-    pub fn on_transmit(&mut self, id: u64, node: usize, generation: u64) {
+    pub(crate) fn on_transmit(&mut self, id: u64, node: usize, generation: u64) {
         if let Some(watched) = self.requests.get_mut(&id) {
             watched.written_to.insert((node, generation));
         }
     }
 
     /// Checks how a request ends for its client. It may end only once.
-    pub fn on_end(&mut self, id: u64, now_us: u64, ended: Ended) {
+    pub(crate) fn on_end(&mut self, id: u64, now_us: u64, ended: Ended) {
         let Some(watched) = self.requests.get_mut(&id) else {
             return self.fail(40, format!("an answer to request {id}, which nobody sent"));
         };

@@ -49,7 +49,7 @@ struct GroupWatch {
 
 /// The checker's state for consumer groups.
 #[derive(Debug, Default)]
-pub struct GroupsWatch {
+pub(crate) struct GroupsWatch {
     groups: BTreeMap<GroupAt, GroupWatch>,
     asked: BTreeMap<u64, CoreAt>,
     /// Acks and discards in flight, by request. A record delivered at their offset meanwhile also counts as finished.
@@ -75,7 +75,7 @@ type Letters = BTreeSet<(u64, Generation)>;
 
 impl Judge {
     /// Records a consumer's request to its group. `ticket` identifies the request.
-    pub fn on_group_ask(&mut self, owner: CoreAt, at: GroupAt, ticket: u64, op: &GroupOp) {
+    pub(crate) fn on_group_ask(&mut self, owner: CoreAt, at: GroupAt, ticket: u64, op: &GroupOp) {
         self.groups.asked.insert(ticket, owner);
         let group = self.groups.groups.entry(at).or_default();
         match op {
@@ -101,7 +101,7 @@ impl Judge {
     }
 
     /// Remembers the bytes of the stream's record at `offset`, just before the group writes a dead letter for it.
-    pub fn on_group_entry(
+    pub(crate) fn on_group_entry(
         &mut self,
         at: GroupAt,
         (offset, generation): (u64, Generation),
@@ -116,7 +116,7 @@ impl Judge {
 
     /// I46: when a leader loads a group from its logs, each record that the group has passed is
     /// finished or a dead letter.
-    pub fn on_group_made(
+    pub(crate) fn on_group_made(
         &mut self,
         node: usize,
         at: GroupAt,
@@ -363,7 +363,7 @@ impl Judge {
     }
 
     /// Records that the group has reached the end of the stream after faults have stopped.
-    pub fn on_group_drained(&mut self, node: usize, at: GroupAt, tail: u64) {
+    pub(crate) fn on_group_drained(&mut self, node: usize, at: GroupAt, tail: u64) {
         self.count("groups_drained", 1);
         let group = self.groups.groups.entry(at).or_default();
         group.drained = Some((node, tail));

@@ -21,7 +21,7 @@ pub(super) type Handovers = BTreeMap<usize, Handover>;
 impl Judge {
     /// Notes the leader's durable logs when the operator first sees it open with the successor as its only
     /// follower.
-    pub fn on_narrowed(&mut self, shard: usize, keys: &[LogKey], journal: &Journal) {
+    pub(crate) fn on_narrowed(&mut self, shard: usize, keys: &[LogKey], journal: &Journal) {
         let noted = keys.iter().map(|key| (*key, durable_part(*key, journal)));
         let handover = Handover {
             noted: noted.collect(),
@@ -31,7 +31,12 @@ impl Judge {
     }
 
     /// Checks, when the operator makes the successor leader, that it holds every record that `on_narrowed` noted.
-    pub fn on_switch(&mut self, shard: usize, (generation, to): (u64, usize), journal: &Journal) {
+    pub(crate) fn on_switch(
+        &mut self,
+        shard: usize,
+        (generation, to): (u64, usize),
+        journal: &Journal,
+    ) {
         let Some(handover) = self.handovers.get_mut(&shard) else {
             let seen = format!("shard {shard} goes to n{to}, and its leader was never seen open");
             return self.fail(36, seen);

@@ -11,7 +11,7 @@ use crate::disk::{LogImage, LogKey, SimLog};
 
 impl Judge {
     /// Runs the final checks on every broker's disks and on every request.
-    pub fn at_the_end(&mut self, nodes: &[Vec<Core>], catalog: &SimCatalog) {
+    pub(crate) fn at_the_end(&mut self, nodes: &[Vec<Core>], catalog: &SimCatalog) {
         for (node, cores) in nodes.iter().enumerate() {
             for core in cores {
                 if let Some(left) = core.unsettled() {

@@ -6,17 +6,17 @@
 mod answers;
 mod copies;
 mod forwards;
-pub mod groups;
+pub(crate) mod groups;
 mod handover;
-pub mod last;
+pub(crate) mod last;
 mod losses;
 mod matching;
 mod promises;
 mod queues;
-pub mod readings;
-pub mod refusals;
-pub mod replication;
-pub mod subscribers;
+pub(crate) mod readings;
+pub(crate) mod refusals;
+pub(crate) mod replication;
+pub(crate) mod subscribers;
 mod trimmed;
 mod views;
 
@@ -41,14 +41,14 @@ use trimmed::Trimmed;
 
 /// A broken invariant: its number, and what was seen.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Violation {
+pub(crate) struct Violation {
     pub invariant: u8,
     pub seen: String,
 }
 
 /// How a request ended for its client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ended {
+pub(crate) enum Ended {
     /// The records were stored on the broker `node` at the offsets `at`.
     Stored {
         node: Option<usize>,
@@ -65,14 +65,14 @@ pub enum Ended {
 
 /// The result of a cache read at the shard's leader.
 #[derive(Debug)]
-pub enum CacheEffect {
+pub(crate) enum CacheEffect {
     Get { found: Option<Bytes>, now_ms: u64 },
     Sum { sum: Option<i64> },
 }
 
 /// Why a leader appends records to a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Origin {
+pub(crate) enum Origin {
     /// For a client's request.
     Request,
     /// For the leader's own maintenance: live values that compaction appends again, and deletes of expired keys.
@@ -101,7 +101,7 @@ struct Watched {
 
 /// The checker: is notified of everything that the brokers do, and collects violations of the invariants.
 #[derive(Debug, Default)]
-pub struct Judge {
+pub(crate) struct Judge {
     pub violations: Vec<Violation>,
     requests: BTreeMap<u64, Watched>,
     /// Ids of the requests in the latest `on_append`, so that `on_append_refused` can undo it.
@@ -146,7 +146,7 @@ pub struct Judge {
 }
 
 impl Judge {
-    pub fn new(legacy_nodes: Vec<bool>) -> Self {
+    pub(crate) fn new(legacy_nodes: Vec<bool>) -> Self {
         Self {
             legacy_nodes,
             ..Self::default()
@@ -154,16 +154,16 @@ impl Judge {
     }
 
     /// Reports a broken invariant.
-    pub fn fail(&mut self, invariant: u8, seen: String) {
+    pub(crate) fn fail(&mut self, invariant: u8, seen: String) {
         self.violations.push(Violation { invariant, seen });
     }
 
-    pub fn requests(&self) -> usize {
+    pub(crate) fn requests(&self) -> usize {
         self.requests.len()
     }
 
     /// A broker has died: the pending requests of its clients will never be answered.
-    pub fn on_node_gone(&mut self, node: usize) {
+    pub(crate) fn on_node_gone(&mut self, node: usize) {
         self.forget_process(node);
         self.forget_group_asks(node);
         self.queues.on_node_gone(node);
@@ -176,7 +176,7 @@ impl Judge {
     }
 
     /// Checks that the broker leads this generation, and appends no unauthorised, refused or wrongly repeated request.
-    pub fn on_append(
+    pub(crate) fn on_append(
         &mut self,
         catalog: &SimCatalog,
         node: usize,
@@ -234,7 +234,7 @@ impl Judge {
     }
 
     /// Undoes the last `on_append`, because the storage refused the append.
-    pub fn on_append_refused(&mut self) {
+    pub(crate) fn on_append_refused(&mut self) {
         if let Some((key, generation, count)) = self.appending_to.take() {
             self.leader_records(key, generation)
                 .for_each(|log| log.truncate(log.len() - count));
@@ -267,7 +267,7 @@ impl Judge {
     }
 
     /// Checks that records which the storage has reported durable to a leader are on its disk.
-    pub fn on_durable(
+    pub(crate) fn on_durable(
         &mut self,
         node: usize,
         key: LogKey,
@@ -338,7 +338,7 @@ impl Judge {
     }
 
     /// I39: a forward must not follow a redirect to a broker and generation that it has already tried.
-    pub fn on_redirect(&mut self, id: u64, catalog: &SimCatalog, target: &Target) {
+    pub(crate) fn on_redirect(&mut self, id: u64, catalog: &SimCatalog, target: &Target) {
         let Some(node) = catalog.node_by_name(target.node.as_str()) else {
             return;
         };

@@ -25,7 +25,7 @@ pub type ReadingCounts = BTreeMap<&'static str, u64>;
 
 /// What the checker remembers about compacted logs: their full contents, compactions and rebuilds.
 #[derive(Debug, Default)]
-pub struct ReadingWatch {
+pub(crate) struct ReadingWatch {
     pub(super) whole: BTreeMap<(LogKey, u64), Whole>,
     /// For each compaction, by log and new start offset: the end offset of the live values that it appended again.
     trimmed: BTreeMap<(LogKey, u64), u64>,
@@ -66,7 +66,7 @@ impl ReadingWatch {
 }
 
 impl Judge {
-    pub fn count(&mut self, what: &'static str, more: u64) {
+    pub(crate) fn count(&mut self, what: &'static str, more: u64) {
         *self.readings.counts.entry(what).or_default() += more;
     }
 
@@ -158,7 +158,7 @@ impl Judge {
 
     /// I43: the latest value of a key that a leader is about to expire, pending writes included, must be past its
     /// TTL.
-    pub fn on_expire(
+    pub(crate) fn on_expire(
         &mut self,
         node: usize,
         key: LogKey,
@@ -189,7 +189,7 @@ impl Judge {
 
     /// I44: a leader's trim of a compacted log to `base` must not change the result of a replay. The live values that
     /// it appended again end at `held`.
-    pub fn on_give_up(
+    pub(crate) fn on_give_up(
         &mut self,
         node: usize,
         key: LogKey,
@@ -213,7 +213,7 @@ impl Judge {
     }
 
     /// I44: a follower that trims as far as its leader's compaction did must hold the values that were appended again.
-    pub fn on_shortened(&mut self, node: usize, key: LogKey, base: u64, journal: &Journal) {
+    pub(crate) fn on_shortened(&mut self, node: usize, key: LogKey, base: u64, journal: &Journal) {
         if base > journal.durable_tail(key) {
             self.fail(6, format!("n{node} trims unsynced records of {key:?}"));
         }

@@ -13,7 +13,7 @@ use crate::disk::LogKey;
 
 /// Why a follower must refuse a request without any effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RefusedFor {
+pub(crate) enum RefusedFor {
     OldGeneration,
     OtherGeneration,
     NotTheLeader,
@@ -22,7 +22,7 @@ pub enum RefusedFor {
 }
 
 /// Why the request must be refused, or `None` if it must be processed. `accepted` is the log's accepted generation.
-pub fn refused_for(
+pub(crate) fn refused_for(
     me: &NodeId,
     view: Option<&ReplicaView>,
     accepted: Generation,
@@ -47,7 +47,7 @@ pub fn refused_for(
 impl Judge {
     /// Checks that a follower with no other work pending only answered a request that it must refuse, and kept its
     /// state.
-    pub fn on_refused_request(
+    pub(crate) fn on_refused_request(
         &mut self,
         (node, key): (usize, LogKey),
         why: RefusedFor,

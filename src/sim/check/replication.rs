@@ -39,7 +39,7 @@ impl LeaderLog {
 
 /// A follower as the leader's state machine sees it.
 #[derive(Debug, Clone, Copy)]
-pub struct Counted {
+pub(crate) struct Counted {
     pub node: usize,
     pub position: Option<u64>,
     /// The follower is halted for a reason other than a failed disk, so its confirmations must not count for a commit.
@@ -48,7 +48,7 @@ pub struct Counted {
 
 /// Every record that any leader of a shard has committed.
 #[derive(Debug, Default)]
-pub struct Committed {
+pub(crate) struct Committed {
     pub base: u64,
     records: Vec<Bytes>,
 }
@@ -64,11 +64,11 @@ impl Committed {
         })
     }
 
-    pub fn tail(&self) -> u64 {
+    pub(crate) fn tail(&self) -> u64 {
         self.base + self.records.len() as u64
     }
 
-    pub fn get(&self, offset: u64) -> Option<&Bytes> {
+    pub(crate) fn get(&self, offset: u64) -> Option<&Bytes> {
         self.records.get(offset.checked_sub(self.base)? as usize)
     }
 
@@ -81,14 +81,14 @@ impl Committed {
         self.tail()
     }
 
-    pub fn extend(&mut self, records: Vec<Bytes>) {
+    pub(crate) fn extend(&mut self, records: Vec<Bytes>) {
         self.records.extend(records);
     }
 }
 
 /// The checker's state for replicated logs.
 #[derive(Debug, Default)]
-pub struct ReplicationWatch {
+pub(crate) struct ReplicationWatch {
     pub(super) leaders: BTreeMap<(LogKey, u64), LeaderLog>,
     pub committed: BTreeMap<LogKey, Committed>,
     pub(super) opened: BTreeMap<(usize, u64), usize>,
@@ -112,7 +112,7 @@ pub struct ReplicationWatch {
 }
 
 impl Judge {
-    pub fn on_note(&mut self, note: FollowerNote) {
+    pub(crate) fn on_note(&mut self, note: FollowerNote) {
         let watch = &mut self.replication;
         match note {
             FollowerNote::Truncated { .. } => watch.counts.truncations += 1,
@@ -126,7 +126,13 @@ impl Judge {
     }
 
     /// Records the logs with which a broker begins to lead. From now on its followers must match them.
-    pub fn on_begin(&mut self, node: usize, keys: &[LogKey], generation: u64, journal: &Journal) {
+    pub(crate) fn on_begin(
+        &mut self,
+        node: usize,
+        keys: &[LogKey],
+        generation: u64,
+        journal: &Journal,
+    ) {
         for key in keys {
             let image = journal.on_disk(*key).cloned().unwrap_or_default();
             self.begin_whole(*key, generation, &image);
@@ -159,7 +165,13 @@ impl Judge {
 
     /// Checks a broker that opens a shard: it is the generation's only leader, has recorded that generation on disk,
     /// and holds every committed record.
-    pub fn on_opened(&mut self, node: usize, keys: &[LogKey], generation: u64, journal: &Journal) {
+    pub(crate) fn on_opened(
+        &mut self,
+        node: usize,
+        keys: &[LogKey],
+        generation: u64,
+        journal: &Journal,
+    ) {
         self.replication.counts.openings += 1;
         let shard = keys[0].shard;
         let before = self.replication.opened.insert((shard, generation), node);
@@ -201,7 +213,7 @@ impl Judge {
     }
 
     /// Checks that a replica holds every committed record at or above its log start offset.
-    pub fn holds_committed(
+    pub(crate) fn holds_committed(
         &mut self,
         invariant: u8,
         node: usize,
@@ -222,7 +234,7 @@ impl Judge {
     }
 
     /// Checks that a new commit offset has not fallen and is durable on a majority, and that its leader is not fenced.
-    pub fn on_commit_offset(
+    pub(crate) fn on_commit_offset(
         &mut self,
         node: usize,
         key: LogKey,
@@ -364,7 +376,7 @@ impl Judge {
     }
 
     /// Checks that a sending leader is not fenced, overstates no commit offset, and rebuilds only halted followers.
-    pub fn on_ship(
+    pub(crate) fn on_ship(
         &mut self,
         (node, to): (usize, usize),
         key: LogKey,
@@ -411,27 +423,39 @@ impl Judge {
         }
     }
 
-    pub fn on_ship_answer(&mut self, node: usize, shard: usize, generation: u64, answer: Answered) {
+    pub(crate) fn on_ship_answer(
+        &mut self,
+        node: usize,
+        shard: usize,
+        generation: u64,
+        answer: Answered,
+    ) {
         if answer.code() == Some(PeerCode::FencedEpoch) {
             self.replication.fenced.insert((node, shard, generation));
         }
     }
 
-    pub fn on_halt(&mut self, node: usize, key: LogKey, generation: u64, reason: HaltReason) {
+    pub(crate) fn on_halt(
+        &mut self,
+        node: usize,
+        key: LogKey,
+        generation: u64,
+        reason: HaltReason,
+    ) {
         self.replication
             .halts
             .insert((node, key, generation), reason);
     }
 
     /// The highest commit offset that any leader of the log has had.
-    pub fn committed_tail(&self, key: LogKey) -> u64 {
+    pub(crate) fn committed_tail(&self, key: LogKey) -> u64 {
         let committed = self.replication.committed.get(&key);
         committed.map_or(0, Committed::tail)
     }
 
     /// I26: a client's write must not be acknowledged before the commit offset reaches `end`, the offset after its last
     /// record.
-    pub fn on_quorum_release(&mut self, key: LogKey, end: u64, reply: &PeerReply) {
+    pub(crate) fn on_quorum_release(&mut self, key: LogKey, end: u64, reply: &PeerReply) {
         if let PeerReply::Appended(at) = reply {
             self.acked_quorum += at.last.0 - at.first.0 + 1;
         }
@@ -443,7 +467,7 @@ impl Judge {
     }
 
     /// Checks that a log's accepted generation on disk never falls, and that its generation history ascends.
-    pub fn on_disk(&mut self, node: usize, key: LogKey, image: &LogImage) {
+    pub(crate) fn on_disk(&mut self, node: usize, key: LogKey, image: &LogImage) {
         let before = self.replication.accepted.entry((node, key)).or_default();
         let (was, is) = (*before, image.accepted);
         *before = is;

@@ -12,7 +12,7 @@ use crate::disk::{Journal, LogKey};
 
 /// Identifies one subscription.
 #[derive(Debug, Clone, Copy)]
-pub struct Subscribed {
+pub(crate) struct Subscribed {
     pub number: usize,
     pub node: usize,
     pub shard: usize,
@@ -22,7 +22,7 @@ pub struct Subscribed {
 
 /// Records that are being delivered to a subscriber.
 #[derive(Debug)]
-pub struct Handed<'a> {
+pub(crate) struct Handed<'a> {
     pub first: u64,
     /// The number of offsets before `first` that the broker reports as skipped.
     pub skipped: u64,
@@ -31,7 +31,7 @@ pub struct Handed<'a> {
 
 /// The checker's state for subscribers.
 #[derive(Debug, Default)]
-pub struct SubscribersWatch {
+pub(crate) struct SubscribersWatch {
     /// Every record that a reader of a `Quorum` shard has received, by log and offset.
     pub(super) handed: BTreeMap<(LogKey, u64), Bytes>,
     /// The offset that each subscriber must get next.
@@ -52,19 +52,19 @@ impl SubscribersWatch {
 }
 
 impl Judge {
-    pub fn on_subscribed(&mut self, who: Subscribed, start: u64) {
+    pub(crate) fn on_subscribed(&mut self, who: Subscribed, start: u64) {
         self.count("subscriptions", 1);
         self.subscribers.next.insert(who.number, start);
     }
 
     /// Counts a subscription that was refused for its start offset.
-    pub fn on_start_refused(&mut self) {
+    pub(crate) fn on_start_refused(&mut self) {
         self.count("subscriptions_refused", 1);
     }
 
     /// Checks a leader's refusal to resume a subscription where it left off. On a `Quorum` shard, delivered records are
     /// never lost: the offset may be past the commit offset (`NotShownYet`), but not past the log's end (`InFuture`).
-    pub fn on_resume_refused(&mut self, who: Subscribed, refusal: StartRefusal) {
+    pub(crate) fn on_resume_refused(&mut self, who: Subscribed, refusal: StartRefusal) {
         match refusal {
             StartRefusal::NotShownYet { .. } => {
                 self.count("subscriptions_refused_before_the_mark", 1);
@@ -77,7 +77,7 @@ impl Judge {
     }
 
     /// Checks records that are delivered to a subscriber.
-    pub fn on_handed(&mut self, who: Subscribed, handed: &Handed, journal: &Journal) {
+    pub(crate) fn on_handed(&mut self, who: Subscribed, handed: &Handed, journal: &Journal) {
         self.count("subscriber_deliveries", handed.records.len() as u64);
         self.subscribers.mix(who, handed);
         let next = self.subscribers.next.get(&who.number).copied();
@@ -105,7 +105,7 @@ impl Judge {
     }
 
     /// Checks that a record read from a `Quorum` shard is committed, and is the same for every reader.
-    pub fn on_shown(&mut self, node: usize, (key, offset): (LogKey, u64), record: &Bytes) {
+    pub(crate) fn on_shown(&mut self, node: usize, (key, offset): (LogKey, u64), record: &Bytes) {
         let committed = self.replication.committed.get(&key);
         let is_known = committed.is_some_and(|committed| offset >= committed.base);
         let is_same = committed.and_then(|c| c.get(offset)) == Some(record);
@@ -124,7 +124,7 @@ impl Judge {
 
     /// Checks an ended subscription's resume offset: it must be the first undelivered offset, or a later one if unread
     /// records were trimmed.
-    pub fn on_subscription_ended(&mut self, who: Subscribed, ended: &Ended) {
+    pub(crate) fn on_subscription_ended(&mut self, who: Subscribed, ended: &Ended) {
         let next = self.subscribers.next.remove(&who.number);
         let resume = ended.resume_from.0;
         let is_right = match ended.reason {
@@ -139,7 +139,7 @@ impl Judge {
     }
 
     /// Checks that a subscriber has reached the end of the readable records after faults have stopped.
-    pub fn on_last_place(&mut self, who: Subscribed, place: Option<u64>, durable: u64) {
+    pub(crate) fn on_last_place(&mut self, who: Subscribed, place: Option<u64>, durable: u64) {
         let end = match who.is_marked {
             true => self.committed_tail(stream_of(who.shard)),
             false => durable,

@@ -19,7 +19,13 @@ pub(super) struct Trimmed {
 
 impl Judge {
     /// Remembers the records below `base`, which a broker is about to trim.
-    pub fn on_base_raised(&mut self, node: usize, key: LogKey, base: u64, journal: &Journal) {
+    pub(crate) fn on_base_raised(
+        &mut self,
+        node: usize,
+        key: LogKey,
+        base: u64,
+        journal: &Journal,
+    ) {
         let seen = journal.seen(key);
         let records = self.trimmed.records.entry((node, key)).or_default();
         let offsets = seen.base()..base.min(seen.tail());
@@ -79,7 +85,7 @@ impl Judge {
 
     /// Counts the records below `upto` as committed because a follower is about to trim them. The follower has inferred
     /// the commit itself: it and its leader are a majority, and it also holds a later record that this leader wrote.
-    pub fn on_chosen(&mut self, key: LogKey, generation: u64, upto: u64) {
+    pub(crate) fn on_chosen(&mut self, key: LogKey, generation: u64, upto: u64) {
         let mut leaders = self.replication.leaders.range((key, 0)..=(key, generation));
         let Some((_, leader)) = leaders.next_back() else {
             return;

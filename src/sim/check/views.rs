@@ -7,7 +7,7 @@ impl Judge {
     /// I33, I34: an accepted catalog must not lower a shard's generation, or change its leader or replicas without
     /// raising the generation. Only catalog files that simulate an operator's mistake can fail this, so only they are
     /// checked.
-    pub fn on_view(
+    pub(crate) fn on_view(
         &mut self,
         catalog: &SimCatalog,
         node: usize,

@@ -14,7 +14,7 @@ use crate::workload::Request;
 
 /// An input to a simulated core, such as a timer, a message or a completed disk operation.
 #[derive(Debug)]
-pub enum CoreInput {
+pub(crate) enum CoreInput {
     /// A turn of the core's event loop is due.
     Wake,
     Arrival {
@@ -47,7 +47,7 @@ pub enum CoreInput {
 
 /// A message to a core from the part of the broker that watches etcd. If it carries a catalog, the first field is that
 /// catalog's version.
-pub struct MemberMsg(pub(crate) Option<usize>, pub(crate) Control);
+pub(crate) struct MemberMsg(pub(crate) Option<usize>, pub(crate) Control);
 
 impl std::fmt::Debug for MemberMsg {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -59,7 +59,7 @@ impl std::fmt::Debug for MemberMsg {
 }
 
 /// A message on its way from another core.
-pub struct InFlight {
+pub(crate) struct InFlight {
     pub from: usize,
     pub message: CoreMessage,
 }
@@ -72,14 +72,14 @@ impl std::fmt::Debug for InFlight {
 
 /// One in-memory instance of a consumer group. `life` counts the times that this process has loaded the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct GroupLife {
+pub(crate) struct GroupLife {
     pub at: GroupAt,
     pub life: u64,
 }
 
 /// A request for a shard's leader.
 #[derive(Debug, Clone)]
-pub enum Work {
+pub(crate) enum Work {
     Publish(Payloads),
     Cache(CacheRequest),
 }

@@ -33,10 +33,12 @@ use super::random::Choices;
 use host::{Io, SimHost};
 
 pub(crate) use clients::{auth_frame, publish_batch, scoped};
-pub use input::{CoreInput, GroupLife, InFlight, MemberMsg, Work};
-pub use settings::GROUP_LIMITS;
+pub(crate) use input::GroupLife;
+pub(crate) use input::{CoreInput, InFlight, MemberMsg, Work};
+pub(crate) use settings::GROUP_LIMITS;
 pub(crate) use settings::{DEFAULT_LINGER, MAX_LINGER};
-pub use views::{logs_of_shard, stream_of};
+pub(crate) use views::logs_of_shard;
+pub(crate) use views::stream_of;
 
 /// Capacity of a cross-core queue once the simulator has stopped injecting faults.
 pub(crate) const HEALED_QUEUE_CAPACITY: usize = 256;
@@ -44,7 +46,7 @@ pub(crate) const HEALED_QUEUE_CAPACITY: usize = 256;
 pub(crate) const NARROW_IN_FLIGHT: usize = 24;
 
 /// One core for the life of a process. Its disk, the `Journal`, survives restarts.
-pub struct Core {
+pub(crate) struct Core {
     pub at: CoreAt,
     /// The *version* of the catalog that this core uses: the simulator numbers a run's catalogs in order.
     pub view: Option<usize>,
@@ -80,7 +82,7 @@ impl std::fmt::Debug for Core {
 impl Core {
     /// Creates a core on the disk of `journal`. Its event loop starts with the first
     /// [`CoreInput::View`].
-    pub fn start(env: &mut Env, at: CoreAt, cores: usize, journal: Journal) -> Self {
+    pub(crate) fn start(env: &mut Env, at: CoreAt, cores: usize, journal: Journal) -> Self {
         Self {
             at,
             view: None,
@@ -100,7 +102,7 @@ impl Core {
     }
 
     /// Takes an input, and runs a turn unless the core is busy.
-    pub fn on_input(&mut self, env: &mut Env, input: CoreInput) {
+    pub(crate) fn on_input(&mut self, env: &mut Env, input: CoreInput) {
         // A busy core takes several inputs in one turn. Make that likelier after a new catalog, which most races
         // involve.
         let busy_per_mille = if matches!(input, CoreInput::View(_) | CoreInput::Member(_)) {

@@ -16,7 +16,7 @@ use felix_uring_protocol::ids::NodeId;
 use crate::random::Choices;
 
 /// Consumer group limits and timeouts, small enough that a run reaches each of them within seconds.
-pub const GROUP_LIMITS: GroupLimits = GroupLimits {
+pub(crate) const GROUP_LIMITS: GroupLimits = GroupLimits {
     claim: Duration::from_millis(400),
     longest_claim: Duration::from_secs(5),
     attempts: 3,

@@ -26,24 +26,24 @@ impl Core {
     }
 
     /// Whether this process leads the shard, at any generation.
-    pub fn leads_any(&self, env: &Env, shard: usize) -> bool {
+    pub(crate) fn leads_any(&self, env: &Env, shard: usize) -> bool {
         let view = self.view;
         view.is_some_and(|view| env.catalog.assignment(view, shard).leader == self.at.node)
     }
 
     /// The commit offset of a shard that this core leads.
-    pub fn commit_offset(&self, shard: usize) -> Option<u64> {
+    pub(crate) fn commit_offset(&self, shard: usize) -> Option<u64> {
         self.leader(shard)?.commit_offset()
     }
 
     /// The lag of the slowest follower, in records; `None` if a follower is halted or this core is not the leader.
-    pub fn lag(&self, shard: usize) -> Option<u64> {
+    pub(crate) fn lag(&self, shard: usize) -> Option<u64> {
         let leader = self.leader(shard)?;
         leader.halted().next().is_none().then(|| leader.lag())
     }
 
     /// Whether this core takes writes of a replicated shard at that generation.
-    pub fn leads_openly(&self, shard: usize, generation: u64) -> bool {
+    pub(crate) fn leads_openly(&self, shard: usize, generation: u64) -> bool {
         self.leader(shard)
             .is_some_and(|it| it.generation().0 == generation && it.is_open())
     }
@@ -55,13 +55,13 @@ impl Core {
     }
 
     /// The offset below which the event loop lets retention trim a log.
-    pub fn may_forget_below(&self, key: LogKey) -> u64 {
+    pub(crate) fn may_forget_below(&self, key: LogKey) -> u64 {
         self.journal.retention_bound(key)
     }
 
     /// A follower's current generation, and the offset below which its retention may trim. `None` on the leader, or if
     /// nothing may be trimmed.
-    pub fn follower_may_forget_below(&self, env: &Env, key: LogKey) -> Option<(u64, u64)> {
+    pub(crate) fn follower_may_forget_below(&self, env: &Env, key: LogKey) -> Option<(u64, u64)> {
         let (assignment, bound) = (
             env.catalog.assignment(self.view?, key.shard),
             self.may_forget_below(key),
@@ -76,7 +76,7 @@ impl Core {
     }
 
     /// The halted replicas of a shard, as text.
-    pub fn halted_replicas(&self, shard: usize) -> Vec<String> {
+    pub(crate) fn halted_replicas(&self, shard: usize) -> Vec<String> {
         self.halts(shard)
             .iter()
             .map(|it| format!("{it:?}"))
@@ -84,7 +84,7 @@ impl Core {
     }
 
     /// The work that would keep this core from an orderly stop.
-    pub fn unsettled(&self) -> Option<String> {
+    pub(crate) fn unsettled(&self) -> Option<String> {
         let event_loop = &self.running.as_ref()?.event_loop;
         (!event_loop.is_idle()).then(|| event_loop.unfinished().join(", "))
     }
@@ -102,12 +102,12 @@ impl Core {
     }
 }
 
-pub fn stream_of(shard: usize) -> LogKey {
+pub(crate) fn stream_of(shard: usize) -> LogKey {
     LogKey::new(shard, SimLog::Stream)
 }
 
 /// The logs a shard has.
-pub fn logs_of_shard(env: &Env, shard: usize) -> Vec<LogKey> {
+pub(crate) fn logs_of_shard(env: &Env, shard: usize) -> Vec<LogKey> {
     let logs = felix_uring_machines::replication::types::logs_of(env.catalog.shards[shard].id.kind);
     logs.iter()
         .map(|log| LogKey::new(shard, SimLog::of(*log)))

@@ -38,7 +38,7 @@ const TICK_US: u64 = 250_000;
 
 /// A scheduled event for the simulated etcd or for a broker's catalog member.
 #[derive(Debug)]
-pub struct EtcdEvent(Due);
+pub(crate) struct EtcdEvent(Due);
 
 #[derive(Debug)]
 enum Due {

@@ -35,7 +35,7 @@ const SETTLE_BOUND_US: u64 = 900_000_000;
 
 /// The state of one simulator run: the brokers, their environment, the clients and the operator.
 #[derive(Debug)]
-pub struct World {
+pub(crate) struct World {
     pub env: Env,
     /// The cores of each broker. While a broker is down, they hold only its disks.
     pub nodes: Vec<Vec<Core>>,
@@ -84,7 +84,7 @@ pub struct World {
 }
 
 impl World {
-    pub fn new(seed: u64, is_shown: bool) -> Self {
+    pub(crate) fn new(seed: u64, is_shown: bool) -> Self {
         Self::drawn(seed, is_shown, false)
     }
 
@@ -254,7 +254,7 @@ impl World {
     }
 
     /// Runs to the end, or to the first broken invariant.
-    pub fn run(&mut self) {
+    pub(crate) fn run(&mut self) {
         while let Some((at_us, event)) = self.env.queue.pop() {
             self.env.now_us = self.env.now_us.max(at_us);
             if matches!(event, Event::LastWords)
@@ -289,12 +289,12 @@ impl World {
         self.run_overload_drill();
     }
 
-    pub fn is_up(&self, node: usize) -> bool {
+    pub(crate) fn is_up(&self, node: usize) -> bool {
         self.env.incarnation[node].is_some()
     }
 
     /// Identifies a core of the broker's current process, as a target for events; `None` if the broker is down.
-    pub fn core_at(&self, node: usize, core: usize) -> Option<CoreAt> {
+    pub(crate) fn core_at(&self, node: usize, core: usize) -> Option<CoreAt> {
         let incarnation = self.env.incarnation[node]?;
         Some(CoreAt {
             node,

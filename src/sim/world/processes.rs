@@ -77,7 +77,7 @@ impl World {
 
     /// Kills the process: its memory is lost, its connections go silent, and unsynced writes may be
     /// lost.
-    pub fn crash(&mut self, node: usize) {
+    pub(crate) fn crash(&mut self, node: usize) {
         self.env.note(|| format!("n{node} crashes"));
         self.env.incarnation[node] = None;
         self.env.drop_ends_of(node);
@@ -108,7 +108,7 @@ impl World {
     }
 
     /// Pauses the process, as SIGSTOP does. Its inputs queue up until it resumes.
-    pub fn pause(&mut self, node: usize, for_us: u64) {
+    pub(crate) fn pause(&mut self, node: usize, for_us: u64) {
         if !self.is_up(node) || self.paused[node].is_some() {
             return;
         }
@@ -131,7 +131,7 @@ impl World {
     }
 
     /// Delivers a catalog version to every broker, each after its own random delay.
-    pub fn distribute(&mut self, version: usize) {
+    pub(crate) fn distribute(&mut self, version: usize) {
         for node in 0..self.env.plan.nodes {
             let most_us = match self
                 .env

@@ -144,7 +144,7 @@ impl World {
 
     /// Builds, without sending them, extra writes to a shard: a publish for a stream, or a put and a counter add for a
     /// cache.
-    pub fn extra_requests(&mut self, shard: usize) -> Vec<Arc<Request>> {
+    pub(crate) fn extra_requests(&mut self, shard: usize) -> Vec<Arc<Request>> {
         let id = EXTRA_REQUESTS + self.extra_requests_made;
         let requests = self.env.last_requests(id, shard);
         self.extra_requests_made += requests.len() as u64;
@@ -169,7 +169,7 @@ impl World {
     }
 
     /// Moves an unreplicated shard to a random broker. Its records do not move with it.
-    pub fn move_a_shard(&mut self, shard: usize) {
+    pub(crate) fn move_a_shard(&mut self, shard: usize) {
         let leader = self.env.random.schedule.index(self.env.plan.nodes);
         self.env.count_fault(Fault::ShardMoved);
         self.reassign_shard(shard, leader, vec![leader]);

@@ -228,7 +228,7 @@ impl Layout {
 
     /// Removes the `.short` files of segments that have since been restored or removed. A stale file would make a
     /// segment look damaged once recovery has cut a torn tail off it.
-    pub fn forget_restored(&self, core: u16) -> Result<(), StorageError> {
+    pub(crate) fn forget_restored(&self, core: u16) -> Result<(), StorageError> {
         let dir = self.core(core);
         for seq in self.shortened(core)? {
             let path = self.segment(core, seq);
@@ -246,7 +246,7 @@ impl Layout {
 
     /// Durably records, in a `.short` file, that a segment was already too short when recovery found it, as opposed to
     /// shortened by recovery cutting off a torn tail.
-    pub fn note_shortened(&self, core: u16, seq: u64) -> Result<(), StorageError> {
+    pub(crate) fn note_shortened(&self, core: u16, seq: u64) -> Result<(), StorageError> {
         let dir = self.core(core);
         let path = dir.join(format!("seg-{seq:016x}.short"));
         File::create(&path)

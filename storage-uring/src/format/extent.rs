@@ -6,7 +6,7 @@ use crate::name::{LogId, LogKind, LogName, MAX_NAME_BYTES};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"FXEX");
 /// Bytes of an extent header; the log's name (if present) and then the records follow.
-pub const EXTENT_HEADER_BYTES: usize = 72;
+pub(crate) const EXTENT_HEADER_BYTES: usize = 72;
 const CRC_AT: usize = EXTENT_HEADER_BYTES - 4;
 const FLAG_NAMED: u8 = 1;
 
@@ -32,7 +32,7 @@ pub enum ExtentKind {
 
 impl ExtentKind {
     /// Whether the extent is an event, which changes the log's state.
-    pub fn is_change(self) -> bool {
+    pub(crate) fn is_change(self) -> bool {
         match self {
             Self::Truncate | Self::Place | Self::Base | Self::Accept | Self::Begin => true,
             Self::Records | Self::State => false,
@@ -88,7 +88,7 @@ impl ExtentHeader {
     }
 
     /// Bytes before the first record.
-    pub fn records_at(&self) -> usize {
+    pub(crate) fn records_at(&self) -> usize {
         EXTENT_HEADER_BYTES + usize::from(self.name_len)
     }
 

@@ -14,7 +14,7 @@ const HEADER_BYTES: usize = 40;
 const RUN_BYTES: usize = 48;
 const CRC_BYTES: usize = 4;
 /// Most runs in the file. At this limit, only segments adjacent to an existing run can be freed.
-pub const RUNS_MAX: usize = 65_536;
+pub(crate) const RUNS_MAX: usize = 65_536;
 
 /// Freed segments that were consecutive in the core log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

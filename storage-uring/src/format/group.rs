@@ -12,12 +12,12 @@ use super::{
 };
 
 /// The first eight bytes of a commit group's header.
-pub const GROUP_MAGIC: u64 = u64::from_le_bytes(*b"FXGROUP1");
+pub(crate) const GROUP_MAGIC: u64 = u64::from_le_bytes(*b"FXGROUP1");
 /// Bytes of the header; the extents follow directly.
-pub const GROUP_HEADER_BYTES: usize = 128;
+pub(crate) const GROUP_HEADER_BYTES: usize = 128;
 const CRC_AT: usize = GROUP_HEADER_BYTES - 4;
 /// Flag of the closing group, which an orderly stop writes. It holds no extents and proves all earlier groups durable.
-pub const GROUP_FLAG_CLOSE: u16 = 1;
+pub(crate) const GROUP_FLAG_CLOSE: u16 = 1;
 
 /// Decoded group header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -152,7 +152,7 @@ impl GroupHeader {
 
     /// Whether the bytes `group` look like an unfinished write: too short, or with more zero sectors than this header
     /// says. This holds only for a segment that was zeroed before its use.
-    pub fn shows_unwritten_sectors(&self, group: &[u8]) -> bool {
+    pub(crate) fn shows_unwritten_sectors(&self, group: &[u8]) -> bool {
         let used = self.used_len as usize;
         if group.len() < used {
             return true;
@@ -172,7 +172,7 @@ fn header_crc(uuid: &DataUuid, bytes: &[u8]) -> u32 {
 
 /// Whether bytes that do not decode as a header still look like a damaged one: the magic differs in at most 8 bits, or
 /// the segment and group fields have the expected values.
-pub fn resembles_header(bytes: &[u8], segment: u64, group: u64) -> bool {
+pub(crate) fn resembles_header(bytes: &[u8], segment: u64, group: u64) -> bool {
     if bytes.len() < GROUP_HEADER_BYTES {
         return false;
     }

@@ -23,19 +23,19 @@ use crate::name::LogId;
 /// many devices work in 4096.
 pub const ALIGN: usize = 4096;
 /// Smallest unit a device writes atomically.
-pub const SECTOR: usize = 512;
+pub(crate) const SECTOR: usize = 512;
 /// The format version that this build writes, which the layouts in this module describe.
-pub const FORMAT_VERSION: u32 = 2;
+pub(crate) const FORMAT_VERSION: u32 = 2;
 /// Version of a data directory as a whole. From 4 on, records may have labels. Earlier builds would mistake such
 /// records for damage, so the version makes those builds refuse the directory.
-pub const DIRECTORY_VERSION: u32 = 4;
+pub(crate) const DIRECTORY_VERSION: u32 = 4;
 
 /// Oldest version that is still read. Version 1 lacks *accept* and *begin* events and the event count in extent
 /// headers; its other fields are laid out as in version 2.
-pub const OLDEST_VERSION: u32 = 1;
+pub(crate) const OLDEST_VERSION: u32 = 1;
 
 /// Whether this build can read that format version.
-pub const fn is_known_version(version: u32) -> bool {
+pub(crate) const fn is_known_version(version: u32) -> bool {
     OLDEST_VERSION <= version && version <= FORMAT_VERSION
 }
 
@@ -63,7 +63,7 @@ pub const fn align_up(value: u64) -> u64 {
 }
 
 /// Number of all-zero 512-byte sectors in `bytes`; a trailing partial sector counts when all its bytes are 0.
-pub fn zero_sectors(bytes: &[u8]) -> u32 {
+pub(crate) fn zero_sectors(bytes: &[u8]) -> u32 {
     let mut zero = 0;
     for sector in bytes.chunks(SECTOR) {
         // The first byte rules out almost every sector, which saves the full comparison.

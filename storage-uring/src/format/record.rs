@@ -11,7 +11,7 @@ use crate::name::LogId;
 /// Bytes of a record's header, which precedes its label, if any, and its payload.
 pub const RECORD_HEADER_BYTES: usize = 16;
 /// The value of the header's kind byte in a record without a label.
-pub const RECORD_KIND_PAYLOAD: u8 = 0;
+pub(crate) const RECORD_KIND_PAYLOAD: u8 = 0;
 const KIND_OWN_LABEL: u8 = 1;
 const KIND_SHARED_LABEL: u8 = 2;
 

@@ -17,15 +17,15 @@ use super::{
 use crate::name::LogId;
 
 /// Version in the header of a rewritten segment and its frames: builds that do not know it refuse the file.
-pub const REWRITTEN_VERSION: u32 = 3;
+pub(crate) const REWRITTEN_VERSION: u32 = 3;
 /// First eight bytes of a frame.
-pub const FRAME_MAGIC: u64 = u64::from_le_bytes(*b"FXFRAME1");
+pub(crate) const FRAME_MAGIC: u64 = u64::from_le_bytes(*b"FXFRAME1");
 /// Bytes of a frame's header; the pieces follow directly.
 pub const FRAME_HEADER_BYTES: usize = 128;
 /// Bytes of a piece's header; the extent follows.
-pub const PIECE_HEADER_BYTES: usize = 12;
+pub(crate) const PIECE_HEADER_BYTES: usize = 12;
 /// A frame is full once it has this many bytes. To locate extents, readers keep one position per frame in memory.
-pub const FRAME_BYTES: usize = 64 * 1024;
+pub(crate) const FRAME_BYTES: usize = 64 * 1024;
 const CRC_AT: usize = FRAME_HEADER_BYTES - 4;
 /// Where a frame's header stores the log id of the frame's first extent. Used only in files that are sorted by log.
 const FIRST_LOG_AT: usize = 116;
@@ -55,7 +55,7 @@ impl Rewritten {
     pub(super) const BYTES: usize = 56;
 
     /// Whether both describe the same original segment, possibly in different rewrites.
-    pub fn is_same_segment(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_segment(&self, other: &Self) -> bool {
         let durable_group = other.durable_group;
         Self {
             durable_group,
@@ -234,7 +234,7 @@ pub struct Piece<'a> {
 }
 
 /// Appends a piece to a frame that is being built.
-pub fn push_piece(uuid: &DataUuid, seq: u64, frame: &mut Vec<u8>, piece: Piece<'_>) {
+pub(crate) fn push_piece(uuid: &DataUuid, seq: u64, frame: &mut Vec<u8>, piece: Piece<'_>) {
     let at = frame.len();
     frame.resize(at + PIECE_HEADER_BYTES, 0);
     put_u32(frame, at, piece.position);
@@ -246,7 +246,7 @@ pub fn push_piece(uuid: &DataUuid, seq: u64, frame: &mut Vec<u8>, piece: Piece<'
 
 /// The piece at `at` in a frame's used bytes, and where the next one begins; `None` if its header is damaged. A piece
 /// that claims to extend past `used` is returned truncated.
-pub fn piece_at<'a>(
+pub(crate) fn piece_at<'a>(
     uuid: &DataUuid,
     seq: u64,
     used: &'a [u8],

@@ -18,11 +18,11 @@ const CRC_AT: usize = ALIGN - 4;
 const REWRITTEN_AT: usize = 56;
 
 /// Bytes before the first group of a segment.
-pub const SEGMENT_HEADER_BYTES: u64 = ALIGN as u64;
+pub(crate) const SEGMENT_HEADER_BYTES: u64 = ALIGN as u64;
 /// Smallest segment a configuration may ask for.
-pub const MIN_SEGMENT_BYTES: u64 = 256 * 1024;
+pub(crate) const MIN_SEGMENT_BYTES: u64 = 256 * 1024;
 /// Largest segment; positions in it fit 32 bits with room to spare.
-pub const MAX_SEGMENT_BYTES: u64 = 2 << 30;
+pub(crate) const MAX_SEGMENT_BYTES: u64 = 2 << 30;
 
 /// Bytes of the smallest segment that takes a record of `record_bytes`, whatever its log's name.
 pub const fn smallest_segment_for(record_bytes: u64) -> u64 {

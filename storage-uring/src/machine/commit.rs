@@ -69,7 +69,7 @@ impl CommitMachine {
     }
 
     /// Reports the result of a flush; the error is an errno.
-    pub fn on_flush_done(&mut self, id: IoId, result: Result<(), i32>, now_us: u64) {
+    pub(crate) fn on_flush_done(&mut self, id: IoId, result: Result<(), i32>, now_us: u64) {
         let Some(at) = self.flight_index(id) else {
             return;
         };
@@ -116,7 +116,7 @@ impl CommitMachine {
     }
 
     /// Since when a group has been waiting for a segment.
-    pub fn waiting_for_segment_since_us(&self) -> Option<u64> {
+    pub(crate) fn waiting_for_segment_since_us(&self) -> Option<u64> {
         self.waiting_for_segment_since_us
     }
 

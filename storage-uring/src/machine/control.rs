@@ -14,7 +14,7 @@ use crate::format::extent::{ExtentHeader, ExtentKind};
 use crate::format::{get_u32, get_u64, put_u32, put_u64};
 
 /// Most entries that a log's generation history keeps.
-pub const HISTORY_MAX: usize = 1024;
+pub(crate) const HISTORY_MAX: usize = 1024;
 
 /// Returns the event number after `number`. A log's events count from 1; 0 means "no event yet", or format version 1,
 /// which did not number events. Wraps to 1, because a number read from disk may be `u32::MAX`.

@@ -43,7 +43,7 @@ use std::ops::Range;
 
 pub use append::Append;
 pub use batch::{ReadBatch, Stamp};
-pub use control::{Control, ControlEvent, HISTORY_MAX, HistoryEntry, LogView};
+pub use control::{Control, ControlEvent, HistoryEntry, LogView};
 pub use expiry::Trim;
 pub use logs::{Intact, LogRef, LogSeed, Retention};
 pub use recent::RecentRecord;
@@ -433,7 +433,7 @@ impl CommitMachine {
     }
 
     /// Number of open logs.
-    pub fn log_count(&self) -> usize {
+    pub(crate) fn log_count(&self) -> usize {
         self.logs.len()
     }
 
@@ -463,7 +463,7 @@ impl CommitMachine {
     }
 
     /// Highest group that is durable.
-    pub fn durable_group(&self) -> u64 {
+    pub(crate) fn durable_group(&self) -> u64 {
         self.durable_group
     }
 
@@ -510,7 +510,7 @@ impl CommitMachine {
     }
 
     /// Whether enough is queued that a commit should start as soon as the device can take one.
-    pub fn has_early_commit(&self) -> bool {
+    pub(crate) fn has_early_commit(&self) -> bool {
         self.config.commit_max_delay_us == 0
             && self.waiting_for_segment_since_us.is_none()
             && (!self.queue.is_empty()
@@ -529,7 +529,7 @@ impl CommitMachine {
     }
 
     /// When the open group's commit delay ends, and `poll_action` should be called again.
-    pub fn next_deadline_us(&self) -> Option<u64> {
+    pub(crate) fn next_deadline_us(&self) -> Option<u64> {
         let open = self.open.as_ref()?;
         Some(open.opened_us + u64::from(self.config.commit_max_delay_us))
     }

@@ -147,7 +147,7 @@ enum Need {
 
 impl CommitMachine {
     /// Takes over the segments, and the list of freed segments, that recovery found. Call it before the first append.
-    pub fn adopt_segments(&mut self, segments: SegmentTable, freed: FreedRuns) {
+    pub(crate) fn adopt_segments(&mut self, segments: SegmentTable, freed: FreedRuns) {
         self.segments = segments;
         self.reclaim.freed = freed;
     }
@@ -201,7 +201,7 @@ impl CommitMachine {
     }
 
     /// Number of segments that hold at least one commit group.
-    pub fn segment_count(&self) -> usize {
+    pub(crate) fn segment_count(&self) -> usize {
         self.segments.len()
     }
 
@@ -314,7 +314,7 @@ impl CommitMachine {
     }
 
     /// Reports that [`Action::Free`] is done: the `freed` list is durable and the segment's file is gone.
-    pub fn on_segment_freed(&mut self, segment: u64) {
+    pub(crate) fn on_segment_freed(&mut self, segment: u64) {
         self.reclaim.leaving = None;
         self.forget_closed_in(segment);
         self.segments.remove(segment);
@@ -323,14 +323,14 @@ impl CommitMachine {
     }
 
     /// Reports that the `freed` list could not be stored. The segment stays, and `reclaim` tries again.
-    pub fn on_free_failed(&mut self) {
+    pub(crate) fn on_free_failed(&mut self) {
         self.reclaim.unneeded.extend(self.reclaim.leaving.take());
         self.reclaim.is_freeing_paused = true;
         self.reclaim.note_change();
     }
 
     /// Whether disk space may soon be freed: a segment is being freed or rewritten, or the sweep may still find work.
-    pub fn may_give_back(&self) -> bool {
+    pub(crate) fn may_give_back(&self) -> bool {
         let is_rewriting = self.rewrites_free_space();
         self.reclaim.leaving.is_some() || is_rewriting || !self.reclaim.is_fruitless
     }

@@ -63,7 +63,7 @@ impl CommitMachine {
     }
 
     /// A reserve segment is ready, which ordinary records may not use.
-    pub fn on_reserve_segment(&mut self, segment: ReadySegment) {
+    pub(crate) fn on_reserve_segment(&mut self, segment: ReadySegment) {
         if self.current.is_some() && self.is_planned_ahead() && !self.space.awaits_reserve {
             self.undo_from(self.flights.len());
         }
@@ -80,7 +80,7 @@ impl CommitMachine {
     }
 
     /// Reports that no further ordinary segment can be created now.
-    pub fn on_no_space(&mut self) {
+    pub(crate) fn on_no_space(&mut self) {
         self.space.is_exhausted = true;
     }
 
@@ -90,7 +90,7 @@ impl CommitMachine {
 
     /// Fails the appends that have waited too long for a segment. Until one arrives, later appends fail without
     /// waiting, so that they do not block the events that free space.
-    pub fn give_up_waiting_for_space(&mut self) {
+    pub(crate) fn give_up_waiting_for_space(&mut self) {
         if self.waiting_for_segment_since_us.take().is_some() {
             let space = &mut self.space;
             (space.has_timed_out, space.has_refused) = (true, true);
@@ -110,7 +110,7 @@ impl CommitMachine {
     }
 
     /// Whether the next segment should come from the reserve, if no ordinary one can be created.
-    pub fn needs_reserve_segment(&self) -> bool {
+    pub(crate) fn needs_reserve_segment(&self) -> bool {
         if !self.space.is_exhausted || !self.ready.is_empty() {
             return false;
         }

@@ -18,7 +18,7 @@ use crate::format::segment::{SEGMENT_HEADER_BYTES, SegmentHeader};
 use crate::format::{ALIGN, DataUuid, HeaderFault, is_zero};
 
 /// A segment to scan.
-pub struct SegmentInput {
+pub(crate) struct SegmentInput {
     /// The segment's sequence number, from its file name.
     pub seq: u64,
     /// The file's path, for messages.

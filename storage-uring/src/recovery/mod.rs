@@ -40,15 +40,17 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use serde::Serialize;
 
-pub use chain::SegmentInput;
+pub(crate) use chain::SegmentInput;
 pub use progress::{ProgressView, RecoveryProgress};
-pub use scan::{Cut, Damage, SURVIVORS_MAX, ScanCounts};
+pub(crate) use scan::SURVIVORS_MAX;
+pub use scan::{Cut, Damage, ScanCounts};
 pub use settle::{CoreVerdict, SettleStep};
 
 pub(crate) use chain::live_header;
 pub(crate) use repair::{corrupt_records, records_are_good};
 pub(crate) use running::FreedSince;
-pub use source::{FileSource, ImageSource, SegmentSource};
+pub use source::SegmentSource;
+pub(crate) use source::{FileSource, ImageSource};
 pub(crate) use source::{Window, open_current};
 
 use crate::datadir::{DataDir, Layout, Meta, SEQUENCE_MAX, sync_dir};

@@ -37,7 +37,7 @@ use crate::segment_index::SegmentIndex;
 use crate::usage::{GroupUse, SegmentTable, UseSlot};
 
 /// Most groups that can follow a torn one on disk: the largest number of commits in flight, less one.
-pub const SURVIVORS_MAX: usize = 3;
+pub(crate) const SURVIVORS_MAX: usize = 3;
 
 /// A torn tail: an unfinished write that recovery cuts off the core log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -19,7 +19,7 @@ impl RecoveredSet {
     }
 
     /// The end of the core log of `core`, and the numbers of its next commit group and segment.
-    pub fn core_end(&self, core: u16) -> CoreEnd {
+    pub(crate) fn core_end(&self, core: u16) -> CoreEnd {
         let fresh = CoreEnd {
             log_end: (0, 0),
             next_group: 1,
@@ -29,7 +29,7 @@ impl RecoveredSet {
     }
 
     /// Names of the logs found; logs whose name was lost are left out.
-    pub fn log_names(&self) -> Vec<LogName> {
+    pub(crate) fn log_names(&self) -> Vec<LogName> {
         let logs = self.logs.lock();
         let mut names: Vec<LogName> = logs.values().filter_map(|log| log.name.clone()).collect();
         names.sort();
@@ -56,7 +56,7 @@ impl RecoveredSet {
     /// The logs that no core has taken yet and that were last written on `core` in a run with `core_count` cores. A log
     /// changes cores only when the number of cores changes, so `core` still owns them. After
     /// [`Self::assign_logs`], they are the logs that `core` was given.
-    pub fn logs_at_home(&self, core: u16, core_count: u16) -> Vec<LogName> {
+    pub(crate) fn logs_at_home(&self, core: u16, core_count: u16) -> Vec<LogName> {
         if let Some(assigned) = self.assigned_to(core) {
             return assigned;
         }

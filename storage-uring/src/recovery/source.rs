@@ -34,7 +34,7 @@ pub trait SegmentSource: Send {
 }
 
 /// A segment file. Open only while it is read, so that a directory of any size costs few descriptors.
-pub struct FileSource {
+pub(crate) struct FileSource {
     path: PathBuf,
     file: RefCell<Option<File>>,
     len: u64,
@@ -66,7 +66,7 @@ impl FileSource {
 
     /// A source for `path`. Only its metadata is read now. The first read opens the file, with O_DIRECT if the file
     /// system supports it.
-    pub fn new(path: &Path) -> io::Result<Self> {
+    pub(crate) fn new(path: &Path) -> io::Result<Self> {
         let found = std::fs::metadata(path)?;
         Ok(Self {
             path: path.to_owned(),
@@ -152,7 +152,7 @@ fn read_full(
 }
 
 /// A segment's bytes in memory, for tests and fuzzing.
-pub struct ImageSource(pub Vec<u8>);
+pub(crate) struct ImageSource(pub Vec<u8>);
 
 impl SegmentSource for ImageSource {
     fn len(&self) -> u64 {

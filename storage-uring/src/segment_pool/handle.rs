@@ -20,7 +20,7 @@ use crate::stats::Shortage;
 
 /// Configuration of the segment thread.
 #[derive(Clone)]
-pub struct SegmentPoolConfig {
+pub(crate) struct SegmentPoolConfig {
     /// The data directory.
     pub data_dir: Arc<DataDir>,
     /// The core whose log the thread serves.
@@ -59,7 +59,7 @@ pub(crate) enum OldContent {
 
 /// An event that the segment thread sends to its core.
 #[derive(Debug)]
-pub enum PoolEvent {
+pub(crate) enum PoolEvent {
     /// A new segment is ready for the core to write to.
     Segment {
         /// The segment's sequence.
@@ -157,7 +157,7 @@ pub struct PoolGauges {
 }
 
 /// A handle to a core's segment thread. Dropping it stops the thread.
-pub struct SegmentPool {
+pub(crate) struct SegmentPool {
     requests: Sender<Request>,
     events: Receiver<PoolEvent>,
     fingerprints: Receiver<Fingerprints>,
@@ -222,7 +222,7 @@ impl SegmentPool {
     }
 
     /// Requests the next segment. Returns false if the request queue is full.
-    pub fn request_next(&self) -> bool {
+    pub(crate) fn request_next(&self) -> bool {
         self.requests.try_send(Request::Next).is_ok()
     }
 
@@ -240,13 +240,13 @@ impl SegmentPool {
 
     /// Requests that a segment be freed; `record` is the new `freed` file, which lists it. Returns false if the
     /// request queue is full.
-    pub fn request_free(&self, seq: u64, record: Vec<u8>) -> bool {
+    pub(crate) fn request_free(&self, seq: u64, record: Vec<u8>) -> bool {
         let request = Request::Free(FreeRequest { seq, record });
         self.requests.try_send(request).is_ok()
     }
 
     /// Requests a rewrite; only one may be pending. Returns false if the request queue is full.
-    pub fn request_rewrite(&self, plan: Box<RewritePlan>) -> bool {
+    pub(crate) fn request_rewrite(&self, plan: Box<RewritePlan>) -> bool {
         self.request_job(plan.into())
     }
 
@@ -255,7 +255,7 @@ impl SegmentPool {
     }
 
     /// Lets the thread close the file that the last rewrite replaced.
-    pub fn close_replaced(&self) {
+    pub(crate) fn close_replaced(&self) {
         // If the queue is full, the next rewrite or the end of the thread closes the file.
         drop(self.requests.try_send(Request::Replaced));
     }
@@ -269,7 +269,7 @@ impl SegmentPool {
     }
 
     /// The next event, if any.
-    pub fn poll_event(&self) -> Option<PoolEvent> {
+    pub(crate) fn poll_event(&self) -> Option<PoolEvent> {
         let event = self.events.try_recv().ok()?;
         self.gauges.note_received(&event);
         Some(event)

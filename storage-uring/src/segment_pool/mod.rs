@@ -43,7 +43,8 @@ use crate::rewrite::RewriteJob;
 pub use files::free_bytes;
 use fill::Meter;
 pub(crate) use handle::OldContent;
-pub use handle::{PoolEvent, PoolGauges, RewrittenSegment, SegmentPool, SegmentPoolConfig};
+pub(crate) use handle::{PoolEvent, SegmentPool, SegmentPoolConfig};
+pub use handle::{PoolGauges, RewrittenSegment};
 pub(crate) use reserve_file::{restore_held_files, return_to_reserve};
 use spares::{Refill, Spare};
 

@@ -48,7 +48,7 @@ fn readable(tracked: &Tracked, has_failed: bool) -> (PlainLog, Option<u64>) {
 
 impl Rig {
     /// I1, I4, I8: after any step, each log's base, tail and accepted generation match the reference model.
-    pub fn check_bounds(&self) {
+    pub(crate) fn check_bounds(&self) {
         if self.sim.machine.failure().is_some() {
             return;
         }
@@ -156,7 +156,7 @@ impl Rig {
     }
 
     /// I5: at any moment, reads through a log's offset index return exactly its durable records.
-    pub fn check_indexes(&self) {
+    pub(crate) fn check_indexes(&self) {
         for (shard, (base, records)) in self.contents() {
             let Some(tracked) = self.logs.get(&shard) else {
                 continue;
@@ -198,7 +198,7 @@ impl Rig {
 
     /// Checks the images that a power cut left: recovery keeps what was acknowledged, a second start changes nothing,
     /// and an interrupted recovery has the same result when repeated.
-    pub fn check_cut(&self, images: Images, rng: &mut Rng) -> Recovered {
+    pub(crate) fn check_cut(&self, images: Images, rng: &mut Rng) -> Recovered {
         let indexes = &self.sim.indexes;
         let first = recover_indexed(
             images.clone(),
@@ -333,7 +333,7 @@ impl Rig {
 
     /// I6: flips a bit in a synced group, on a copy of the device. Recovery must report damage, not cut a torn tail.
     /// Returns whether a bit was flipped.
-    pub fn check_rotten(&self, rng: &mut Rng) -> bool {
+    pub(crate) fn check_rotten(&self, rng: &mut Rng) -> bool {
         let synced = Synced::of(&self.sim.durable, self.sim.machine.durable_group());
         let newest = synced.groups.len() as u64 - u64::from(!synced.groups.is_empty());
         let nth = match rng.below(2) {

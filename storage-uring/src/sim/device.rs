@@ -249,7 +249,7 @@ impl Sim {
 
     /// Carries out the oldest pending rewrite, if any, and returns whether it succeeded. The old file is durably
     /// replaced before the machine is notified.
-    pub fn rewrite_next(&mut self) -> Option<bool> {
+    pub(crate) fn rewrite_next(&mut self) -> Option<bool> {
         let plan = self.rewriting.pop_front()?;
         let job = self.machine.rewrite_job(plan.clone());
         let rewritten = rewrite_image_for(&UUID, 0, &self.durable[&plan.segment], &job);
@@ -271,7 +271,7 @@ impl Sim {
     }
 
     /// Frees the next pending segment, if any: stores the `freed` list, then removes the file.
-    pub fn free_next(&mut self) -> Option<u64> {
+    pub(crate) fn free_next(&mut self) -> Option<u64> {
         let (segment, record) = self.leaving.pop_front()?;
         self.forget_undone_writes(segment);
         self.durable.insert(FREED, record);
@@ -309,7 +309,7 @@ impl Sim {
     }
 
     /// The indexes in `pending` of the operations that have not completed yet.
-    pub fn finishable(&self) -> Vec<usize> {
+    pub(crate) fn finishable(&self) -> Vec<usize> {
         (0..self.pending.len())
             .filter(|at| !self.pending[*at].written)
             .collect()

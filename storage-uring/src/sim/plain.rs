@@ -151,7 +151,7 @@ impl Tracked {
     }
 
     /// Begins a new list in `refused`, for the operations that one fault is about to fail.
-    pub fn begin_refusal(&mut self) {
+    pub(crate) fn begin_refusal(&mut self) {
         self.refused.push(Vec::new());
     }
 
@@ -174,7 +174,7 @@ impl Tracked {
     }
 
     /// Recomputes `submitted` from `acked` and `pending`. Call it after the last `refuse` for one fault.
-    pub fn end_refusal(&mut self) {
+    pub(crate) fn end_refusal(&mut self) {
         self.submitted = self.acked.clone();
         for op in &self.pending {
             self.submitted.apply(op);
@@ -193,7 +193,7 @@ impl Tracked {
 
     /// The number, in `docs/internals/invariants.md`, of the invariant that a recovered log breaks, given that `allows` rejects
     /// it. `cuts` is whether recovery cut a torn tail.
-    pub fn broken_by(&self, seed: &LogSeed, records: &[Vec<u8>], cuts: bool) -> u8 {
+    pub(crate) fn broken_by(&self, seed: &LogSeed, records: &[Vec<u8>], cuts: bool) -> u8 {
         let held = |state: &PlainLog| {
             (state.base, state.tail()) == (seed.base, seed.tail)
                 && records

@@ -86,11 +86,11 @@ impl Recovered {
 }
 
 /// The key in `Images` of the `freed` file, which lists the freed segments. No segment has this sequence.
-pub const FREED: u64 = 0;
+pub(crate) const FREED: u64 = 0;
 
 /// Used as the previous run's boot epoch when that is unknown. Recovery then assumes that any short segment was cut by
 /// an earlier recovery.
-pub const UNKNOWN_EPOCH: u64 = u64::MAX;
+pub(crate) const UNKNOWN_EPOCH: u64 = u64::MAX;
 
 /// Runs recovery's scan of the core log over `images`. `since` has the previous run's boot epoch and end marker.
 pub(crate) fn scan_since(images: &Images, since: Since<'_>) -> CoreScan {
@@ -243,7 +243,7 @@ fn map_of_image(seq: u64, image: &[u8]) -> Option<RewrittenMap> {
 }
 
 /// One read of a log from `images`. `interval` is the result of looking up `from` in the log's offset index.
-pub fn read_images(
+pub(crate) fn read_images(
     images: &Images,
     log: &LogName,
     interval: Interval,

@@ -156,13 +156,13 @@ impl Rig {
 
     /// Starts a new list in each log's model, for the operations that are about to fail. Call it before failing a write
     /// or flush with an I/O error.
-    pub fn begin_failure(&mut self) {
+    pub(crate) fn begin_failure(&mut self) {
         self.logs.values_mut().for_each(Tracked::begin_refusal);
     }
 
     /// Call this before the write `failing` gets ENOSPC. Runs `begin_failure`, and adds to `undone` that write's
     /// segment and all later segments with finished or pending writes.
-    pub fn begin_refusal(&mut self, failing: &Action) {
+    pub(crate) fn begin_refusal(&mut self, failing: &Action) {
         self.begin_failure();
         let is_begun = |image: &Vec<u8>| !is_unwritten(image, SEGMENT_HEADER_BYTES);
         let from = segment_of(failing);

@@ -64,7 +64,7 @@ impl Presence {
         has_changed
     }
 
-    pub fn registered_at(&self, node: &NodeId) -> Option<MonoTime> {
+    pub(crate) fn registered_at(&self, node: &NodeId) -> Option<MonoTime> {
         self.seen
             .get(node)
             .filter(|seen| seen.process.is_some())

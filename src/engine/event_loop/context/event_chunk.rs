@@ -83,7 +83,7 @@ impl EventChunk {
     }
 
     /// The frames of the changes at these offsets, for the default [`EventFields`].
-    pub fn of_changes(offsets: Range<u64>, frames: Vec<Bytes>) -> Self {
+    pub(crate) fn of_changes(offsets: Range<u64>, frames: Vec<Bytes>) -> Self {
         let mut batch = ReadBatch::empty_at(offsets.start);
         batch.next_offset = offsets.end;
         let mut chunk = Self {
@@ -145,7 +145,7 @@ impl EventChunk {
     }
 
     /// The same for a client that is told of offsets without an event; not shared.
-    pub fn frame_after_gap(&self, fields: EventFields, mut skipped_before: u64) -> Frame {
+    pub(crate) fn frame_after_gap(&self, fields: EventFields, mut skipped_before: u64) -> Frame {
         let batch = &self.batch;
         let named = batch.runs().filter(|_| fields.publishers);
         let mut publishers = named

@@ -29,7 +29,7 @@ pub struct Positions {
 /// If the newest records arrived under that generation, the older records were checked against this leader's first, so
 /// the whole log matches. An empty log at offset 0 matches trivially. An empty log with a higher base does not: it may
 /// never have held the leader's records below that base.
-pub fn match_at_first_contact(
+pub(crate) fn match_at_first_contact(
     base: u64,
     tail: u64,
     newest: Option<Newest>,
@@ -65,7 +65,7 @@ pub fn overlap(at: &Positions, first: u64, end: u64) -> Range<u64> {
 /// Whether the batch `[first, end)` starts below the log's base and overlaps no stored record, while the log is not
 /// matched up to its base. Such a batch must not be acknowledged: the records that this replica trimmed at those
 /// offsets may have differed from the batch's.
-pub fn is_below_the_unknown(at: &Positions, first: u64, end: u64) -> bool {
+pub(crate) fn is_below_the_unknown(at: &Positions, first: u64, end: u64) -> bool {
     first < at.base && at.match_offset < Some(at.base) && overlap(at, first, end).is_empty()
 }
 
@@ -86,7 +86,7 @@ pub enum Undroppable {
 
 /// Whether the log may be truncated to offset `difference`, where it differs from the leader of `generation`.
 /// If `is_given_up` is set, the generation of the stored records is not checked.
-pub fn droppable(
+pub(crate) fn droppable(
     at: &Positions,
     generation: Generation,
     difference: u64,
@@ -116,7 +116,7 @@ pub fn droppable(
 
 /// Whether all of the log's records have been trimmed without having been matched with the current leader.
 /// Nothing is left to compare, so only a rebuild can establish a match.
-pub fn has_nothing_to_show(at: &Positions) -> bool {
+pub(crate) fn has_nothing_to_show(at: &Positions) -> bool {
     let is_empty = at.base == at.tail && at.base > 0;
     is_empty && at.newest.is_some() && at.match_offset < Some(at.base)
 }

@@ -76,7 +76,7 @@ impl HaltReason {
     }
 
     /// Whether rebuilding the follower's replica would resolve the halt.
-    pub const fn is_rebuildable(self) -> bool {
+    pub(crate) const fn is_rebuildable(self) -> bool {
         matches!(self, Self::Diverged | Self::NeedsBootstrap)
     }
 }

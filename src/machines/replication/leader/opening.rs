@@ -165,7 +165,7 @@ impl Opening {
     }
 
     /// Records that `follower` has accepted the generation, and so refuses older leaders.
-    pub fn on_fenced_follower(&mut self, follower: usize) {
+    pub(crate) fn on_fenced_follower(&mut self, follower: usize) {
         if let Some(fenced) = self.fenced.get_mut(follower) {
             *fenced = true;
         }
@@ -183,7 +183,7 @@ impl Opening {
     }
 
     /// Closes the shard for good at this generation, for example because a newer generation exists.
-    pub fn on_superseded(&mut self) {
+    pub(crate) fn on_superseded(&mut self) {
         self.phase = OpeningPhase::Fenced;
     }
 

@@ -56,7 +56,7 @@ pub fn token(answer: Bytes) -> Result<String, AnswerError> {
 }
 
 /// The message that asks an etcd watch for a progress notification.
-pub fn progress_request() -> Bytes {
+pub(crate) fn progress_request() -> Bytes {
     let request = pb::WatchRequest {
         create: None,
         progress: Some(()),
@@ -65,13 +65,13 @@ pub fn progress_request() -> Bytes {
 }
 
 /// Builds calls and decodes answers for one cluster, whose keys in etcd all begin with `prefix`.
-pub struct Keyspace<'a> {
+pub(crate) struct Keyspace<'a> {
     /// Ends with a slash.
     pub prefix: &'a str,
 }
 
 impl Keyspace<'_> {
-    pub fn call(&self, request: &Request) -> Call {
+    pub(crate) fn call(&self, request: &Request) -> Call {
         match *request {
             Request::Get(ref key) => Call::new(RANGE, self.get(key)),
             Request::Page { ref from, revision } => {
@@ -107,7 +107,7 @@ impl Keyspace<'_> {
     }
 
     /// A read that an etcd server answers locally, so it succeeds even during an election.
-    pub fn probe(&self) -> Call {
+    pub(crate) fn probe(&self) -> Call {
         let read = pb::RangeRequest {
             serializable: true,
             ..self.get(&Key::Cluster.to_string())
@@ -116,7 +116,11 @@ impl Keyspace<'_> {
     }
 
     /// Decodes etcd's answer to the call that [`Self::call`] built for `request`.
-    pub fn response(&self, request: &Request, answer: Bytes) -> Result<Response, AnswerError> {
+    pub(crate) fn response(
+        &self,
+        request: &Request,
+        answer: Bytes,
+    ) -> Result<Response, AnswerError> {
         let unusable = |why: &str| AnswerError::Unusable(why.into());
         let (header, body) = match request {
             Request::Get(_) | Request::Page { .. } => {
@@ -164,7 +168,7 @@ impl Keyspace<'_> {
     }
 
     /// The call that opens an etcd watch on all of the cluster's keys.
-    pub fn watch(&self, start_revision: Revision) -> Call {
+    pub(crate) fn watch(&self, start_revision: Revision) -> Call {
         let create = pb::WatchCreateRequest {
             key: self.key(""),
             range_end: self.end_of(""),
@@ -178,7 +182,7 @@ impl Keyspace<'_> {
     }
 
     /// Decodes a message from an etcd watch. `None` if it only confirms that the watch was created.
-    pub fn watch_event(&self, answer: Bytes) -> Result<Option<WatchEvent>, AnswerError> {
+    pub(crate) fn watch_event(&self, answer: Bytes) -> Result<Option<WatchEvent>, AnswerError> {
         let response: pb::WatchResponse = decode(answer)?;
         if response.compact_revision != 0 {
             return Err(AnswerError::Compacted);

@@ -474,7 +474,7 @@ impl ShardLeader {
     }
 
     /// Stops sending, committing and acknowledging at this generation, as when a newer generation exists (I28).
-    pub fn on_superseded(&mut self, slots: &dyn RebuildSlots) {
+    pub(crate) fn on_superseded(&mut self, slots: &dyn RebuildSlots) {
         if self.opening.phase() == OpeningPhase::Fenced {
             return;
         }
