@@ -157,7 +157,7 @@ impl Env {
         self.judge
             .on_queue_request(owner.node, at, ticket, &op, now_us);
         self.consumers.asked.insert(ticket, op.clone());
-        self.to_core(1, owner, CoreInput::Group { at, ticket, op });
+        self.schedule_input(1, owner, CoreInput::Group { at, ticket, op });
         ticket
     }
 

@@ -267,7 +267,7 @@ impl Env {
     }
 
     /// Schedules `input` to reach the core `at` after `after_us` of virtual time.
-    pub(crate) fn to_core(&mut self, after_us: u64, at: CoreAt, input: CoreInput) {
+    pub(crate) fn schedule_input(&mut self, after_us: u64, at: CoreAt, input: CoreInput) {
         self.schedule(after_us, Event::Core { at, input });
     }
 

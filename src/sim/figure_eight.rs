@@ -182,7 +182,8 @@ impl World {
         };
         for request in self.extra_requests(shard) {
             let after_us = 5_000 + self.env.random.workload.below(60_000);
-            self.env.to_core(after_us, at, CoreInput::Request(request));
+            self.env
+                .schedule_input(after_us, at, CoreInput::Request(request));
         }
     }
 

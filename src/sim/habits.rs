@@ -97,7 +97,7 @@ impl Env {
                 self.random.workload.below(500_000),
             );
             self.judge.count("resends", 1);
-            self.to_core(after_us, at, CoreInput::Request(Arc::new(again)));
+            self.schedule_input(after_us, at, CoreInput::Request(Arc::new(again)));
         }
     }
 }

@@ -91,7 +91,7 @@ impl World {
     pub(super) fn thaw(&mut self, node: usize) {
         for core in 0..self.env.cores(node) {
             for (at, input) in self.hangs.held.remove(&(node, core)).unwrap_or_default() {
-                self.env.to_core(0, at, input);
+                self.env.schedule_input(0, at, input);
             }
         }
     }
@@ -190,7 +190,7 @@ impl World {
         for _ in 0..ms / WRITE_PERIOD_MS {
             let at = self.nodes[self.env.catalog.current(shard).leader][0].at;
             let request = self.extra_requests(shard).remove(0);
-            self.env.to_core(0, at, CoreInput::Request(request));
+            self.env.schedule_input(0, at, CoreInput::Request(request));
             self.pass(WRITE_PERIOD_MS);
         }
         acked(self) > before

@@ -62,7 +62,7 @@ impl World {
         }
         for core in 0..self.env.cores(node) {
             if let Some(at) = self.core_at(node, core) {
-                self.env.to_core(1, at, CoreInput::View(version));
+                self.env.schedule_input(1, at, CoreInput::View(version));
             }
         }
     }

@@ -107,7 +107,8 @@ impl World {
             for _ in 0..self.env.random.workload.between(1, 4) {
                 let after_us = self.env.random.workload.below(for_us);
                 for request in self.extra_requests(shard) {
-                    self.env.to_core(after_us, at, CoreInput::Request(request));
+                    self.env
+                        .schedule_input(after_us, at, CoreInput::Request(request));
                 }
             }
         }

@@ -149,7 +149,7 @@ impl World {
                 (0..STRETCH_RECORDS).map(|place| record(request.id, place, shard, 0)),
             );
             let work = Work::Publish(Payloads::from_slices(records).expect("they fit a frame"));
-            self.env.to_core(
+            self.env.schedule_input(
                 1,
                 at,
                 CoreInput::Request(Arc::new(Request { work, ..*request })),

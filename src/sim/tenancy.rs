@@ -158,7 +158,7 @@ impl World {
             // The last shard is the cache.
             let shard = *choices.pick(&[favourite, any, shards - 1]);
             let request = self.tenant_request(shard);
-            self.env.to_core(1, at, CoreInput::Request(request));
+            self.env.schedule_input(1, at, CoreInput::Request(request));
         }
     }
 

@@ -339,7 +339,7 @@ impl<H: Host> EventLoop<H> {
                 self.clients.handle_cache_reply(cx, *request, result);
             }
             Waiter::Group(request) => {
-                let result = reply!(Group).unwrap_or_else(|why| Err(GroupRefusal::Log(why.into())));
+                let result = reply!(Group).unwrap_or_else(|why| Err(GroupRefusal::Log(why)));
                 self.clients.handle_group_reply(cx, id, request, result);
             }
             Waiter::Subscribe(request) => {

@@ -402,7 +402,7 @@ impl Core {
     fn wake_in(&mut self, env: &mut Env, after_us: u64) {
         if env.now_us + after_us < self.wake_at_us {
             self.wake_at_us = env.now_us + after_us;
-            env.to_core(after_us, self.at, CoreInput::Wake);
+            env.schedule_input(after_us, self.at, CoreInput::Wake);
         }
     }
 
@@ -413,7 +413,7 @@ impl Core {
         let ready_us = env.lane_ready_us.entry(queue).or_default();
         *ready_us = (*ready_us).max(env.now_us + env.random.schedule.between(1, 20));
         let (after_us, to) = (*ready_us - env.now_us, CoreAt { core, ..self.at });
-        env.to_core(after_us, to, CoreInput::Lane(InFlight { from, message }));
+        env.schedule_input(after_us, to, CoreInput::Lane(InFlight { from, message }));
     }
 
     fn start_io(&mut self, env: &mut Env) {
@@ -428,7 +428,7 @@ impl Core {
                 .tenancy
                 .transfer_us(self.at.node, self.journal.bytes_in_flight());
             let takes_us = usual_us / 2 + env.random.disk.below(usual_us) + transfer_us;
-            env.to_core(takes_us, self.at, CoreInput::GroupEnds(end));
+            env.schedule_input(takes_us, self.at, CoreInput::GroupEnds(end));
         } else if let Some(after_us) = self.journal.paced_for_us() {
             env.judge.count("paced_commits", 1);
             self.wake_in(env, after_us);
@@ -440,7 +440,7 @@ impl Core {
                 .random
                 .disk
                 .below(if is_slow { 2_000_000 } else { 3_000 });
-            env.to_core(
+            env.schedule_input(
                 takes_us + env.tenancy.read_delay_us,
                 self.at,
                 CoreInput::DiskRead,

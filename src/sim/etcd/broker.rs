@@ -290,7 +290,7 @@ impl World {
 
     fn tell_core(&mut self, node: usize, core: usize, message: MemberMsg) {
         if let Some(at) = self.core_at(node, core) {
-            self.env.to_core(0, at, CoreInput::Member(message));
+            self.env.schedule_input(0, at, CoreInput::Member(message));
         }
     }
 }

@@ -111,7 +111,8 @@ impl World {
             for request in self.extra_requests(shard) {
                 // Spread the writes out, so that they do not overflow a small cross-core queue.
                 let after_us = 100_000 * request.id % 3_000_000;
-                self.env.to_core(after_us, at, CoreInput::Request(request));
+                self.env
+                    .schedule_input(after_us, at, CoreInput::Request(request));
             }
         }
         self.env.schedule(self.round_us(), Event::LastWords);

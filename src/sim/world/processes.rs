@@ -54,7 +54,7 @@ impl World {
         for core in 0..self.env.cores(node) {
             self.write_during_change(node, core, version);
             let after_us = self.env.random.schedule.below(2 * self.env.plan.sync_us);
-            self.env.to_core(
+            self.env.schedule_input(
                 after_us,
                 self.nodes[node][core].at,
                 CoreInput::View(version),

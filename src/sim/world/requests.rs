@@ -26,7 +26,7 @@ impl World {
             let is_pipelined = self.env.random.workload.chance(100);
             let shard = request.shard;
             self.widen_read(at);
-            self.env.to_core(1, at, CoreInput::Request(request));
+            self.env.schedule_input(1, at, CoreInput::Request(request));
             for after_us in [2, 1_000].into_iter().filter(|_| is_pipelined) {
                 self.send_extra(shard, at, after_us);
             }
@@ -133,7 +133,8 @@ impl World {
             return;
         }
         let request = self.next_extra(shard);
-        self.env.to_core(after_us, at, CoreInput::Request(request));
+        self.env
+            .schedule_input(after_us, at, CoreInput::Request(request));
     }
 
     fn next_extra(&mut self, shard: usize) -> Arc<Request> {

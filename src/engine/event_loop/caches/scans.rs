@@ -192,7 +192,7 @@ impl Caches {
                     };
                     self.answer(cx, done, CacheReply::Watch(opened));
                 }
-                Err(failure) => cx.reply(ticket, Err(failure.into())),
+                Err(failure) => cx.reply(ticket, Err(failure)),
             }
         }
     }
