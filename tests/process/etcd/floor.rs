@@ -10,6 +10,9 @@ fn an_old_broker_keeps_a_new_one_out_only_while_it_runs() {
     let Some(mut brokers) = start(1, |_| {}) else {
         return;
     };
+    eventually("the broker has registered", || {
+        brokers.etcd().keys().unwrap().contains_key("node/node-1")
+    });
     let keys = brokers.etcd().keys().unwrap();
     brokers.stop(0);
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -22,10 +25,9 @@ fn an_old_broker_keeps_a_new_one_out_only_while_it_runs() {
     cluster["needs"] = json!(["in-sync-replicas"]);
     brokers.etcdctl(&format!("put /felix-uring/cluster {cluster}"));
     brokers.etcdctl(&format!("put /felix-uring/node/old {node}"));
-    brokers.etcdctl(&format!(
-        "put /felix-uring/live/old {}",
-        keys["live/node-1"]
-    ));
+    let id = &keys["node/node-1"]["storage"];
+    let live = json!({"v": 1, "storage": id, "process": id, "started_s": 0, "stopping": false, "suspects": {}});
+    brokers.etcdctl(&format!("put /felix-uring/live/old {live}"));
     let broker = brokers.cluster.node_mut(0);
     broker.start().unwrap();
     assert!(broker.wait_ready().is_err());
