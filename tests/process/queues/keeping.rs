@@ -96,8 +96,9 @@ async fn a_group_goes_back_only_half_its_retention_while_the_last_leader_is_away
     member.seek(StartAt::Latest, false).await.unwrap();
     // The other group keeps the records, although they expire.
     assert_kept_from(&brokers, &[0, 1, 2], 0).await;
-    brokers.stop(0);
-    let leader = brokers.shard(QUEUE).leader;
+    brokers.kill(0);
+    eventually("a failover", || brokers.shard(QUEUE).leader != 0);
+    let leader = brokers.wait_replaceable("stream", QUEUE).leader;
     let mut member = GroupClient::connect(&brokers, leader, QUEUE).await;
     let refused = async {
         // The first answers say that the leader is busy, while it reads the record's time.
