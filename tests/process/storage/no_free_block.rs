@@ -130,6 +130,7 @@ impl Scene {
         let stored = || self.brokers.metric(0, "felix_storage_segment_bytes");
         self.brokers
             .wait_metric(0, "felix_storage_segment_bytes", FREED_BYTES);
+        self.runtime.block_on(self.brokers.wait_fresh_status(0));
         let before = stored();
         free(self);
         eventually("freed segments", || stored() < before - FREED_BYTES);
