@@ -108,6 +108,9 @@ pub(crate) struct ReadWalk {
     cursor: Place,
     cap: u64,
     hops: u32,
+    /// The extent at the last power of two of `hops`. A walk that returns to it runs in a circle (Brent's method), as it
+    /// can in a file that was reused while it was open.
+    landmark: Place,
     found: Vec<Found>,
     window: Option<(WantedRead, Bytes)>,
     /// For `narrow_window`: the length of the last extent visited, and how many bytes before the next extent to start
@@ -139,6 +142,7 @@ impl ReadWalk {
             cursor: interval.newest,
             cap: interval.end,
             hops: 0,
+            landmark: Place::NONE,
             found: Vec::new(),
             window: None,
             guess: None,
@@ -363,8 +367,11 @@ impl ReadWalk {
             return Err(damaged(place, "the extent is older than the index says"));
         }
         self.hops += 1;
-        if self.hops > HOPS_MAX {
+        if self.hops > HOPS_MAX || place == self.landmark {
             return Err(damaged(place, "the chain of extents does not end"));
+        }
+        if self.hops.is_power_of_two() {
+            self.landmark = place;
         }
         self.cursor = header.prev;
         self.guess_next(place, &header);
@@ -527,4 +534,49 @@ fn whole_extent(found: &Found) -> WantedRead {
     let position = u64::from(found.place.position) / ALIGN as u64 * ALIGN as u64;
     let end = align_up(u64::from(found.place.position) + found.header.total_len() as u64);
     WantedRead::in_segment_of(found.place, position, end - position)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::name::LogKind;
+
+    /// A reader that keeps a file open while the broker reuses it finds newer extents there, which point forwards.
+    #[test]
+    fn a_walk_that_runs_in_a_circle_ends_soon() {
+        const SEGMENTS: u64 = 10;
+        let log = LogId(7);
+        let interval = Interval {
+            newest: Place::new(0, SEGMENTS, 0),
+            end: 1000,
+        };
+        let mut reads = 0;
+        let read = ReadWalk::new(log, 0, 1, interval).run(|wanted| {
+            reads += 1;
+            assert!(reads <= 4 * SEGMENTS, "the walk goes on");
+            let previous = if wanted.segment == 1 {
+                SEGMENTS - 2
+            } else {
+                wanted.segment - 1
+            };
+            let header = ExtentHeader {
+                kind: ExtentKind::Records,
+                log_kind: LogKind::Stream,
+                log,
+                first_offset: 100 + wanted.segment,
+                generation: 1,
+                time_us: 0,
+                prev: Place::new(0, previous, 0),
+                record_count: 1,
+                records_len: 400,
+                changes: 0,
+                name_len: 0,
+            };
+            let mut block = vec![0; ALIGN];
+            header.encode(&mut block);
+            Ok(block.into())
+        });
+        assert!(matches!(read, Err(ReadError::Damaged { .. })), "{read:?}");
+        assert!(reads >= SEGMENTS);
+    }
 }
