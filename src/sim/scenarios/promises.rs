@@ -88,7 +88,7 @@ fn acks_are_stored_before_a_hand_over(w: &mut World) {
     w.until(|w| w.leader(STREAM) == next && w.leads_openly(STREAM));
     w.pass(200);
     let acked = w.counted("group_requests_settled");
-    assert_eq!(w.poll(1), 0, "a claim has ended in a hand-over");
+    assert_eq!(w.poll(1), 0, "I117: a claim has ended in a hand-over");
     w.pass(31_000);
     let again: u64 = (0..3).map(|_| w.poll(1)).sum();
     assert_eq!(again, 3 - acked, "I45: an acked record is delivered again");

@@ -219,3 +219,21 @@ fn a_fenced_leader_sends_a_matched_follower_nothing() {
     lead.leader.on_superseded(&lead.slots);
     assert_eq!(lead.ask(B), None);
 }
+
+#[test]
+fn a_lagging_companion_is_shipped_while_the_main_log_grows() {
+    let mut lead = Lead::stream(10, 0, 5);
+    lead.answer_probe(B, ok(10));
+    lead.answer_probe(C, ok(10));
+    for (follower, positions) in [(B, 2), (C, 5)] {
+        lead.answer_probe_of(follower, ReplicaLog::GroupDeadLetters, ok(0));
+        lead.answer_probe_of(follower, ReplicaLog::GroupCursors, ok(positions));
+    }
+    lead.append(11);
+    lead.send(B, 11);
+    let (log, asked) = lead.ask(B).expect("the missing positions");
+    assert_eq!(
+        (log, fetch_from(Some(asked))),
+        (ReplicaLog::GroupCursors, 2)
+    );
+}
