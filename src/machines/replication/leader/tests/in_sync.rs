@@ -707,3 +707,18 @@ fn an_in_sync_replica_with_a_full_disk_is_replaced_before_it_counts_as_slow() {
     rig.store();
     assert_eq!((rig.named(), rig.commit()), ("c".into(), Some(110)));
 }
+
+#[test]
+fn a_hand_over_that_has_timed_out_is_tried_again_under_a_steady_load() {
+    let mut rig = Rig::three();
+    rig.learn(B, |b| b.is_successor = true);
+    assert!(rig.lead.leader.is_draining());
+    rig.pass(2000);
+    assert!(!rig.lead.leader.is_draining());
+    for tail in 101..=120 {
+        rig.append(MAIN, tail);
+        rig.serve_all();
+        rig.pass(100);
+    }
+    assert!(rig.lead.leader.is_draining());
+}

@@ -58,7 +58,7 @@ struct Load {
 enum LoadStep {
     PausedUntil(MonoTime),
     MustAsk,
-    NumberedRequest,
+    InFlight,
     Over,
 }
 
@@ -174,7 +174,7 @@ impl ShardLeader {
     pub fn poll_load_request(&mut self) -> Option<FollowerIdx> {
         let load = self.in_sync.as_mut()?.hand_over.load.as_mut();
         let load = load.filter(|load| load.step == LoadStep::MustAsk)?;
-        load.step = LoadStep::NumberedRequest;
+        load.step = LoadStep::InFlight;
         Some(FollowerIdx(load.place as u16))
     }
 
@@ -185,7 +185,7 @@ impl ShardLeader {
             .as_mut()
             .and_then(|set| set.hand_over.load.as_mut());
         let is_asked = |load: &&mut Load| {
-            load.place == usize::from(follower.0) && load.step == LoadStep::NumberedRequest
+            load.place == usize::from(follower.0) && load.step == LoadStep::InFlight
         };
         if let Some(load) = load.filter(is_asked) {
             let pause = (now.since(load.since) / 8).clamp(MIN_LOAD_POLL, MAX_LOAD_POLL);
