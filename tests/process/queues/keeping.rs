@@ -102,12 +102,16 @@ async fn a_group_goes_back_only_half_its_retention_while_the_last_leader_is_away
     let mut member = GroupClient::connect(&brokers, leader, QUEUE).await;
     let refused = async {
         // The first answers say that the leader is busy, while it reads the record's time.
-        while !format!(
-            "{:?}",
-            member.seek(StartAt::Offset(0), false).await.unwrap_err()
-        )
-        .contains("unreachable")
-        {}
+        loop {
+            let (_client, mut stream) = client(&brokers, leader).await;
+            let seek =
+                json!({"type": "group_seek", "shard": 0, "group": "workers", "start": "earliest"});
+            let answer = call(&mut stream, QUEUE, seek).await;
+            assert_eq!(answer["type"], "error", "{answer}");
+            if answer.to_string().contains("a follower is unreachable") {
+                break;
+            }
+        }
     };
     tokio::time::timeout(PATIENCE, refused).await.unwrap();
     member.seek(StartAt::Offset(5), false).await.unwrap();
