@@ -5,7 +5,7 @@
 //! next timer on. The monitor neither interrupts nor restarts anything. The log line says what the kernel
 //! knows the core to be doing.
 //!
-//! Invariants: [`StallWatch`] has no clock (time is an argument); each stall gives exactly one
+//! Invariants: `StallWatch` has no clock (time is an argument); each stall gives exactly one
 //! `Stalled` and, if it ends, one `Recovered` event.
 
 use std::path::PathBuf;
@@ -186,7 +186,7 @@ impl Watched {
     }
 }
 
-/// A control thread that runs a [`StallWatch`].
+/// A control thread that runs a `StallWatch`.
 pub struct StallMonitor {
     stop: SyncSender<()>,
     thread: Option<JoinHandle<()>>,

@@ -205,7 +205,7 @@ impl SharedState {
         self.catalog_wanted.store(true, Ordering::Release);
     }
 
-    /// Whether [`SharedState::ask_for_catalog`] was called since the last time.
+    /// Whether `SharedState::ask_for_catalog` was called since the last time.
     pub fn take_catalog_request(&self) -> bool {
         self.catalog_wanted.swap(false, Ordering::AcqRel)
     }
@@ -518,7 +518,7 @@ impl SharedState {
         self.holds.lock().contains_key(START)
     }
 
-    /// Cores that have published once and then fell silent for [`LIVE_SILENCE`].
+    /// Cores that have published once and then fell silent for `LIVE_SILENCE`.
     pub fn silent_cores(&self, now: Instant) -> Vec<(usize, Duration)> {
         self.cores_silent_for(LIVE_SILENCE, now)
     }

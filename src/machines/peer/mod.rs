@@ -40,7 +40,7 @@ pub struct LinkLimits {
     pub idle_close: Duration,
     /// How long an orderly close waits for answers.
     pub drain_timeout: Duration,
-    /// The number of QUIC streams per connection, 1 to [`MAX_STREAMS`], besides those kept for replication.
+    /// The number of QUIC streams per connection, 1 to `MAX_STREAMS`, besides those kept for replication.
     pub streams: u8,
     /// Requests of more bytes than this use the streams that are set aside for large requests.
     pub large_request_bytes: u32,

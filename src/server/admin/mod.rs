@@ -8,7 +8,7 @@
 //! to an operator network. It does not change anything: every endpoint is a read.
 //!
 //! Invariants: not ready before every hold is released; never ready again once draining; a slow
-//! or hostile client costs at most one connection for [`REQUEST_DEADLINE`] and [`MAX_HEAD_BYTES`].
+//! or hostile client costs at most one connection for `REQUEST_DEADLINE` and `MAX_HEAD_BYTES`.
 
 mod client;
 mod guard;

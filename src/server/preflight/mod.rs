@@ -5,8 +5,8 @@
 //! shell, in a service unit and for a container. It changes nothing except, in
 //! [`raise_soft_limits`], the process's own soft limits.
 //!
-//! The decisions are pure functions of [`HostFacts`], so every cause is tested with made-up hosts;
-//! [`SystemFacts`] reads the real one.
+//! The decisions are pure functions of `HostFacts`, so every cause is tested with made-up hosts;
+//! `SystemFacts` reads the real one.
 //!
 //! Invariants: a failed check means that the broker would not start or would lose data, and `serve`
 //! refuses; a warning never stops it. `check` and `serve` run the same checks of the host and print the same.

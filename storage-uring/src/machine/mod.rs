@@ -127,7 +127,7 @@ pub enum Action {
     },
     /// Make the completed writes to `segment` durable (`fdatasync`).
     Flush {
-        /// Pass this to [`CommitMachine::on_flush_done`].
+        /// Pass this to `CommitMachine::on_flush_done`.
         id: IoId,
         /// Sequence of the segment.
         segment: u64,

@@ -36,7 +36,7 @@ impl RecoveredSet {
         names
     }
 
-    /// Those of [`Self::log_names`] that are damaged, or whose offsets `is_unused` does not accept.
+    /// Those of `log_names` that are damaged, or whose offsets `is_unused` does not accept.
     pub fn logs_with_data(&self, is_unused: impl Fn(&Range<u64>) -> bool) -> Vec<LogName> {
         let logs = self.logs.lock();
         logs.values()

@@ -52,7 +52,7 @@ impl Disks {
         }
     }
 
-    /// Changes nothing. Directories may be missing or empty; see [`Self::check_whole`].
+    /// Changes nothing. Directories may be missing or empty; see `check_whole`.
     pub fn find(dirs: &[PathBuf]) -> Result<Self> {
         if is_plain(dirs) {
             return Ok(Self::of(Record::of_one(dirs[0].clone())));

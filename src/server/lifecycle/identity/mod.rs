@@ -1,5 +1,5 @@
 //! Ties a data directory to its node, its cluster and its last catalog: the I/O around
-//! [`Guard`](felix_uring_catalog::guard::Guard), at a start, at a reload and for the commands that only check.
+//! [`Guard`], at a start, at a reload and for the commands that only check.
 
 pub mod files;
 mod join;
