@@ -181,7 +181,6 @@ impl Groups {
             return;
         };
         running.writes_in_flight -= 1;
-        let result = result;
         self.drive(cx, key, |group, now| match write {
             GroupWrite::Cursor => group.on_cursor_written(now, result),
             GroupWrite::Entry { offset, .. } => group.on_entry_written(now, offset, result),
