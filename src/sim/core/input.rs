@@ -58,7 +58,7 @@ impl std::fmt::Debug for MemberMsg {
     }
 }
 
-/// A message on its way from another core.
+/// A message in flight from another core.
 pub(crate) struct InFlight {
     pub from: usize,
     pub message: CoreMessage,
