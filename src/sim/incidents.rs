@@ -251,6 +251,7 @@ impl World {
                         **node != current.leader,
                         main.rank(),
                         led_it,
+                        self.counters_rank(shard, **node),
                     )
                 };
                 let best = current.replicas.iter().max_by_key(rank);

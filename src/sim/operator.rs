@@ -199,7 +199,7 @@ impl World {
     }
 
     /// The end offset of a replica's counter log.
-    fn counters_rank(&self, shard: usize, node: usize) -> Option<u64> {
+    pub(super) fn counters_rank(&self, shard: usize, node: usize) -> Option<u64> {
         let journal = &self.nodes[node][self.env.core_of(node, shard)].journal;
         let counters = journal.on_disk(LogKey::new(shard, SimLog::Counters))?;
         Some(counters.tail())

@@ -377,9 +377,10 @@ impl Group {
                     self.note_finished(offset);
                 }
             }
-            // The ack was not stored, so the record is redelivered or dead-lettered again.
+            // The ack was not stored, so the record is redelivered or dead-lettered again. Without the retry delay, a full
+            // disk would use up its attempts at once.
             (EntryWrite::Finish { .. }, Err(_)) => {
-                self.owe_again(now, offset, Duration::ZERO, Cause::AckNotStored);
+                self.owe_again(now, offset, self.retry_delay(offset), Cause::AckNotStored);
             }
             (EntryWrite::Redrive { .. }, Ok(())) if offset < self.base => {
                 // The record was trimmed while its entry was being written, so it cannot be redelivered.

@@ -66,10 +66,14 @@ impl OwnLog {
         trusted_commit(other.commit, other.generation, accepted_loss)
     }
 
-    /// Whether `other` holds records whose loss an operator has accepted.
-    pub(super) fn is_accepted_loss(&self, other: &ReplicaStatus) -> bool {
-        let both = self.loss.zip(other.generation);
-        both.is_some_and(|((generation, end), newest)| newest < generation && other.tail > end)
+    /// Whether `other` holds records whose loss an operator has accepted. A log that was emptied for a refill has no
+    /// history; it counts if it begins beyond `own_tail`, where this log ends by now.
+    pub(super) fn is_accepted_loss(&self, other: &ReplicaStatus, own_tail: u64) -> bool {
+        self.loss.is_some_and(|(generation, end)| {
+            let is_emptied = other.generation.is_none() && other.base == other.tail;
+            let predates_loss = other.generation.is_some_and(|newest| newest < generation);
+            (predates_loss && other.tail > end) || (is_emptied && other.tail > own_tail)
+        })
     }
 
     /// Whether this broker, as leader, wrote the newest records of `other`, and no operator has accepted their loss.
@@ -99,7 +103,7 @@ impl OwnLog {
         let is_longer = other.tail > self.tail;
         let is_same = other.generation == self.generation;
         let is_ours = self.wrote(other, leading);
-        if other.tail == 0 || self.is_accepted_loss(other) {
+        if other.tail == 0 || self.is_accepted_loss(other, self.tail) {
             Standing::Blank
         } else if other.commit > self.tail || (is_ours && is_longer) {
             Standing::Proof
@@ -197,6 +201,26 @@ mod tests {
             };
             assert_eq!(own.judge(&other, Generation(5)), standing, "{other:?}");
         }
+    }
+
+    #[test]
+    fn a_follower_that_was_emptied_before_an_accepted_loss_proves_nothing() {
+        let mut own = OwnLog {
+            loss: None,
+            tail: 10,
+            generation: Some(Generation(3)),
+            led_it: false,
+        };
+        let emptied = ReplicaStatus {
+            base: 33,
+            tail: 33,
+            commit: 33,
+            ..ReplicaStatus::default()
+        };
+        assert_eq!(own.judge(&emptied, Generation(5)), Proof);
+        own.loss = Some((Generation(4), 10));
+        assert_eq!(own.judge(&emptied, Generation(5)), Blank);
+        assert!(!own.is_accepted_loss(&emptied, 33), "emptied since");
     }
 
     #[test]

@@ -40,7 +40,7 @@ impl ShippedLog {
         let shared_end = follower
             .generation
             .and_then(|newest| end_of(&self.generations, newest, self.synced));
-        self.own.is_accepted_loss(follower)
+        self.own.is_accepted_loss(follower, self.synced)
             || (is_commit_void && shared_end.is_some_and(|end| end < follower.commit))
     }
 }
