@@ -417,7 +417,7 @@ impl Named {
         if !rewinds.is_empty() && self.is_kept(client).await != Some(false) {
             let remedy = "raise the limit with `cluster set --max-backlog-bytes` first, or replay less at a time";
             findings
-                .check_backlog(client, &self.group, rewinds, remedy)
+                .check_rewinds(client, &self.group, rewinds, remedy)
                 .await?;
         }
         Ok(findings)
@@ -445,7 +445,7 @@ impl Named {
             let rewinds = moved.map(|shard| (shard.shard, 0)).collect();
             let remedy = "remove the group with `cluster set --keep-for` first";
             findings
-                .check_backlog(client, &self.group, rewinds, remedy)
+                .check_rewinds(client, &self.group, rewinds, remedy)
                 .await?;
         }
         let (columns, rows) = table_of(&COLUMNS, &shards);

@@ -1,5 +1,6 @@
 //! The harm that `group seek` and `group delete` name in their plans, and do only with `--force`.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -14,6 +15,8 @@ use crate::manage::{listing, some_shards};
 
 const MEASURING_POLL: Duration = Duration::from_millis(50);
 const MEASURING_PATIENCE: Duration = Duration::from_secs(30);
+/// A new leader refuses a seek back until its followers have answered.
+const FOLLOWER_PATIENCE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(crate) struct Guard {
@@ -64,7 +67,7 @@ impl Findings {
     }
 
     /// Each of `rewinds` is a shard, and the offset to which the group goes back there.
-    pub(super) async fn check_backlog(
+    pub(super) async fn check_rewinds(
         &mut self,
         client: &Client,
         group: &str,
@@ -75,8 +78,18 @@ impl Findings {
             Ok((shard, measure(client, shard, group, to).await?))
         })
         .await?;
+        let mut refusals = BTreeMap::<&str, Vec<u32>>::new();
+        for (shard, verdict) in &verdicts {
+            if let Err(reason) = verdict {
+                refusals.entry(reason).or_default().push(*shard);
+            }
+        }
+        for (reason, shards) in refusals {
+            let shards = some_shards(shards.into_iter()).unwrap_or_default();
+            self.objections.push(format!("in {shards}, {reason}"));
+        }
         let shards_with = |wanted| {
-            let found = verdicts.iter().filter(|(_, verdict)| *verdict == wanted);
+            let found = verdicts.iter().filter(|(_, verdict)| *verdict == Ok(wanted));
             some_shards(found.map(|(shard, _)| *shard))
         };
         if let Some(shards) = shards_with(RewindView::Fills) {
@@ -95,19 +108,24 @@ impl Findings {
     }
 }
 
-/// Never `Measuring`.
-async fn measure(client: &Client, shard: u32, group: &str, to: u64) -> Result<RewindView> {
-    let deadline = Instant::now() + MEASURING_PATIENCE;
-    while Instant::now() < deadline {
+/// What going back to `to` does to the backlog, which is never `Measuring`, or why the leader would refuse it.
+type Verdict = std::result::Result<RewindView, String>;
+
+async fn measure(client: &Client, shard: u32, group: &str, to: u64) -> Result<Verdict> {
+    let began = Instant::now();
+    while began.elapsed() < MEASURING_PATIENCE {
         let Some(status) = ask_status(client, shard, group, Some(to)).await? else {
             break;
         };
-        match status.rewind {
-            Some(RewindView::Measuring) => tokio::time::sleep(MEASURING_POLL).await,
-            verdict => return Ok(verdict.unwrap_or(RewindView::Fits)),
+        match (status.rewind_refusal, status.rewind) {
+            (Some(reason), _) if began.elapsed() >= FOLLOWER_PATIENCE => return Ok(Err(reason)),
+            (Some(_), _) | (None, Some(RewindView::Measuring)) => {
+                tokio::time::sleep(MEASURING_POLL).await;
+            }
+            (None, verdict) => return Ok(Ok(verdict.unwrap_or(RewindView::Fits))),
         }
     }
-    Ok(RewindView::Unreadable)
+    Ok(Ok(RewindView::Unreadable))
 }
 
 impl Guard {

@@ -95,6 +95,7 @@ impl Consent {
         if !self.dry_run && (self.yes || ask(&format!("this would {text}"), password)?) {
             rows = work.await.map_err(|error| match error.exit {
                 Exit::Refused => error,
+                _ if rows.len() == 1 => error,
                 exit => CommandError::new(
                     exit,
                     format!("{error}\nthe change may have been made in some shards"),

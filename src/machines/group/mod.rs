@@ -60,6 +60,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use felix_uring_catalog::queue::QueueSettings;
+use felix_uring_protocol::ids::NodeId;
 
 use crate::Failure;
 
@@ -308,9 +309,9 @@ pub enum GroupRefusal {
     Busy,
     #[error("a follower lacks those records")]
     NotReplicated,
-    /// A follower has not answered this leader, and retention may have deleted the records there.
+    /// This follower has not answered the leader, and retention may have deleted the records there.
     #[error("a follower may lack those records")]
-    FollowerUnheard,
+    FollowerUnheard(NodeId),
     #[error("too many records of the group are unsettled")]
     UnsettledFull,
     #[error("the dead letter list is full")]

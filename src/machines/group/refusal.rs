@@ -1,5 +1,7 @@
 //! What a client is told about a refused group request.
 
+use std::borrow::Cow;
+
 use felix_uring_protocol::wire::client::{ErrorCode, Refusal, RetryClass};
 
 use super::GroupRefusal;
@@ -25,8 +27,11 @@ impl GroupRefusal {
             Self::Trimmed => invalid("the record was trimmed and cannot be handed out again"),
             Self::OutOfRange => invalid("the offset is outside the log"),
             Self::Busy => full("an earlier change is still being written", BUSY_WAIT_MS),
-            Self::FollowerUnheard => full(
-                "a follower is unreachable, and retention may have deleted the oldest of those records there; stay within the newer half of the retention limits, or wait until the follower is back or replaced",
+            Self::FollowerUnheard(node) => full(
+                format!(
+                    "the follower {node} is unreachable, and retention may have deleted the oldest of those records there; \
+                     wait until it is back or replaced, or go back only through the newer half of each retention limit"
+                ),
                 ROOM_WAIT_MS,
             ),
             Self::NotReplicated => full(
@@ -49,6 +54,6 @@ fn stale(message: &'static str, class: RetryClass) -> Refusal {
     Refusal::new(ErrorCode::StaleClaim, message).with_class(class)
 }
 
-fn full(message: &'static str, wait_ms: u64) -> Refusal {
+fn full(message: impl Into<Cow<'static, str>>, wait_ms: u64) -> Refusal {
     Refusal::new(ErrorCode::Overloaded, message).with_retry_after_ms(wait_ms)
 }

@@ -24,7 +24,7 @@ use std::sync::Arc;
 pub use full::FullBacklog;
 use meter::BacklogMeter;
 pub use meter::RECORD_OVERHEAD_BYTES;
-pub use rewind::Rewind;
+pub use rewind::Retained;
 
 use felix_uring_catalog::queue::QueueSettings;
 use felix_uring_protocol::ids::Generation;

@@ -91,7 +91,8 @@ async fn a_group_goes_back_only_half_its_retention_while_the_last_leader_is_away
         return;
     };
     let (_client, mut publisher) = client(&brokers, 0).await;
-    publish_records(&mut publisher, 0..5).await;
+    publisher.must_publish(QUEUE, "x".repeat(3000)).await;
+    publish_records(&mut publisher, 1..5).await;
     let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
     member.seek(StartAt::Latest, false).await.unwrap();
     // The other group keeps the records, although they expire.
@@ -108,7 +109,7 @@ async fn a_group_goes_back_only_half_its_retention_while_the_last_leader_is_away
                 json!({"type": "group_seek", "shard": 0, "group": "workers", "start": "earliest"});
             let answer = call(&mut stream, QUEUE, seek).await;
             assert_eq!(answer["type"], "error", "{answer}");
-            if answer.to_string().contains("a follower is unreachable") {
+            if answer.to_string().contains("is unreachable") {
                 break;
             }
         }
@@ -116,10 +117,17 @@ async fn a_group_goes_back_only_half_its_retention_while_the_last_leader_is_away
     tokio::time::timeout(PATIENCE, refused).await.unwrap();
     member.seek(StartAt::Offset(5), false).await.unwrap();
 
-    Operator::of(&brokers).change(&format!("set {QUEUE_PATH} --retention-age 1d"));
-    let line = format!("group seek {QUEUE_PATH} workers --to 0 --yes --force");
+    let line = format!("group seek {QUEUE_PATH} workers --to 0 --dry-run");
+    let plan = command(&brokers, leader, &line, "");
+    let objection = format!("in shard 0, the follower {} is unreachable", node(0));
+    assert!(plan.contains(&objection), "{plan}");
+
+    // The segment holds more than half of this limit, but the records to get again do not.
+    let limits = "--retention-age 1d --retention-bytes 4000";
+    Operator::of(&brokers).change(&format!("set {QUEUE_PATH} {limits}"));
+    let line = format!("group seek {QUEUE_PATH} workers --to 1 --yes --force");
     command(&brokers, leader, &line, "");
-    assert_eq!(member.poll(10, 0).await.len(), 5);
+    assert_eq!(member.poll(10, 0).await.len(), 4);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

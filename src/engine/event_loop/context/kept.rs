@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use felix_uring_catalog::NameMap;
 use felix_uring_catalog::queue::{QueueSettings, queue_of, removed_groups};
-use felix_uring_machines::keep::{Admission, Keeper, READ_BYTES, Rewind};
+use felix_uring_machines::keep::{Admission, Keeper, READ_BYTES};
 use felix_uring_machines::stream::Label;
 use felix_uring_protocol::ids::ShardId;
 use storage_uring::LogRef;
@@ -158,22 +158,18 @@ impl<H: Host> Context<H> {
         }
     }
 
-    /// Whether retention has left the records from `offset` on to every replica. Starts the read that
-    /// [`Rewind::NeedsAge`] asks for.
-    pub(crate) fn judge_rewind(
+    /// The age of the record at `offset`, to which a group is to go back. `None` while that record is being read.
+    pub(crate) fn age_of_rewind_target(
         &mut self,
         shard: &Arc<ShardId>,
         log: LogRef,
         offset: u64,
-    ) -> Rewind {
+    ) -> Option<u64> {
         let time_us = self.keeper(log).and_then(|keeper| keeper.time_of(offset));
-        let age_us = time_us.map(|time_us| self.agreed.steady_us().saturating_sub(time_us));
-        let stored_bytes = self.storage.bytes_from(log, offset);
-        let rewind = Rewind::judge(self.cluster_limits(shard), stored_bytes, age_us);
-        if rewind == Rewind::NeedsAge {
+        if time_us.is_none() {
             self.read_disk(shard, log, offset, 1, Reader::RewindTarget { log, offset });
         }
-        rewind
+        time_us.map(|time_us| self.agreed.steady_us().saturating_sub(time_us))
     }
 
     pub(crate) fn handle_rewind_target(&mut self, log: LogRef, offset: u64, read: ReadResult) {

@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use felix_uring_machines::group::stored::GroupLogs;
 use felix_uring_machines::group::{GroupOp, GroupRefusal, SeekTo};
-use felix_uring_machines::keep::{Admission, Cause, Keeper, Rewind, Unfinished};
+use felix_uring_machines::keep::{Admission, Cause, Keeper, Retained, Unfinished};
 use felix_uring_protocol::ids::ShardId;
+use felix_uring_protocol::wire::client::group_status::RewindView;
 use storage_uring::LogRef;
 
+use super::sizes::Asker;
 use super::stored::{GROUP_LOGS, load_logs, logs_of};
 use super::{Caches, Context, GroupKey, Groups, Host, Leading, Storage};
 use crate::event_loop::context::{FullBacklog, log_name};
@@ -33,7 +35,7 @@ impl Groups {
     /// Holds the whole log for a group that `op` is about to move or delete. Refuses while the group could be given records
     /// that a follower may lack, or that a trim in flight is about to delete.
     pub(super) fn hold_for_rewind(
-        &self,
+        &mut self,
         cx: &mut Leading<impl Host>,
         caches: &mut Caches,
         log: LogRef,
@@ -55,12 +57,7 @@ impl Groups {
             } => u64::MAX,
             _ => 0,
         };
-        if cx.follower_lacks(log, target) {
-            return Err(GroupRefusal::NotReplicated);
-        }
-        if cx.has_unheard_follower(log) {
-            self.check_retained(cx, caches, log, key, target)?;
-        }
+        self.check_followers(cx, caches, log, key, target)?;
         cx.drive_keeper(log, Keeper::hold_everything);
         let highest_hold = cx.keeper(log).map_or(0, Keeper::highest_hold);
         let trimmed_below = cx.storage.retention_due(log).min(highest_hold);
@@ -70,15 +67,21 @@ impl Groups {
         Ok(())
     }
 
-    /// Refuses to move a group back to `target` if retention may have deleted that record on another replica (KEEP-2).
-    fn check_retained(
-        &self,
+    /// Refuses to move a kept group back to `target` if a follower may lack that record (KEEP-2).
+    pub(super) fn check_followers(
+        &mut self,
         cx: &mut Leading<impl Host>,
         caches: &mut Caches,
         log: LogRef,
         (shard, group): &GroupKey,
         target: u64,
     ) -> Result<(), GroupRefusal> {
+        if cx.follower_lacks(log, target) {
+            return Err(GroupRefusal::NotReplicated);
+        }
+        let Some(follower) = cx.unheard_follower(log) else {
+            return Ok(());
+        };
         if !matches!(load_logs(cx, caches, shard), Ok(true)) {
             return Err(GroupRefusal::Busy);
         }
@@ -89,13 +92,35 @@ impl Groups {
             first.offset
         };
         let target = target.max(cx.oldest(log));
-        if target >= kept_from {
+        if target >= kept_from || self.is_retained(cx, shard, log, target)? {
             return Ok(());
         }
-        match cx.judge_rewind(shard, log, target) {
-            Rewind::Safe => Ok(()),
-            Rewind::Doubtful => Err(GroupRefusal::FollowerUnheard),
-            Rewind::NeedsAge => Err(GroupRefusal::Busy),
+        Err(GroupRefusal::FollowerUnheard(follower))
+    }
+
+    /// Whether retention has left the records from `offset` on to every replica. `Busy` while they are being read.
+    fn is_retained(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        shard: &Arc<ShardId>,
+        log: LogRef,
+        offset: u64,
+    ) -> Result<bool, GroupRefusal> {
+        let retained = Retained::under(cx.cluster_limits(shard));
+        // The age comes first, because a size is forgotten once it has been reported.
+        if let Some(most_us) = retained.age_us {
+            let age_us = cx.age_of_rewind_target(shard, log, offset);
+            if age_us.ok_or(GroupRefusal::Busy)? >= most_us {
+                return Ok(false);
+            }
+        }
+        let Some(most_bytes) = retained.bytes else {
+            return Ok(true);
+        };
+        let asker = Asker::Retention(offset);
+        match self.sizes.ask(cx, asker, log, offset, most_bytes) {
+            RewindView::Measuring => Err(GroupRefusal::Busy),
+            verdict => Ok(verdict == RewindView::Fits),
         }
     }
 

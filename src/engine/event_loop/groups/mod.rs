@@ -219,7 +219,11 @@ impl Groups {
             self.lag_due = cx.mono;
         }
         if let GroupOp::Status { rewind_to } = task {
-            let view = self.status(cx, &key, log, rewind_to);
+            let mut view = self.status(cx, &key, log);
+            match rewind_to.map_or(Ok(None), |to| self.try_rewind(cx, caches, &key, log, to)) {
+                Ok(rewind) => view.rewind = rewind,
+                Err(refusal) => view.rewind_refusal = Some(refusal.to_client().message.into()),
+            }
             let inspection = Inspection::Group(Box::new(view));
             return cx.reply(ticket, Ok(Response::Inspected(inspection)));
         }

@@ -27,6 +27,8 @@ const KEPT_FOR: Duration = Duration::from_secs(2);
 pub(super) enum Asker {
     /// A client that is about to move a group to this offset.
     Rewind(u64),
+    /// The same, where the limit is a part of the stream's retention. That counts the records' labels too.
+    Retention(u64),
     /// The admin port's question with this number.
     Inquiry(u64),
 }
@@ -114,6 +116,11 @@ impl Measurement {
 }
 
 impl Sizes {
+    pub(super) fn has_begun(&self, asker: Asker, log: LogRef) -> bool {
+        let measurement = self.by_log.get(&log);
+        measurement.is_some_and(|measurement| measurement.asker == asker)
+    }
+
     /// Whether the log holds `limit_bytes` from the offset `from` on.
     pub(super) fn ask(
         &mut self,
@@ -128,7 +135,7 @@ impl Sizes {
                 measurement.asked_at = cx.mono;
                 let verdict = measurement.verdict;
                 // An inquiry comes back for all its shards until the last is measured. A client's next question is new.
-                if verdict != RewindView::Measuring && matches!(asker, Asker::Rewind(_)) {
+                if verdict != RewindView::Measuring && !matches!(asker, Asker::Inquiry(_)) {
                     self.by_log.remove(&log);
                 }
                 return verdict;
@@ -166,6 +173,10 @@ impl Sizes {
             match read {
                 Ok(batch) if !batch.records.is_empty() => {
                     measurement.count.add(&batch);
+                    if matches!(measurement.asker, Asker::Retention(_)) {
+                        let labels = batch.stamps.iter().map(|stamp| stamp.label.len() as u64);
+                        measurement.count.bytes += labels.sum::<u64>();
+                    }
                     measurement.judge(cx, log);
                 }
                 _ if offset < cx.storage.base(log) => measurement.judge(cx, log),

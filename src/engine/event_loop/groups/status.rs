@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use felix_uring_machines::MonoTime;
+use felix_uring_machines::group::GroupRefusal;
 use felix_uring_machines::group::members::OldestClaim;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::wire::client::group_status::{
@@ -26,19 +27,14 @@ impl Groups {
     /// The status of a group that is in memory. The client's core takes out what the client may not see.
     pub(super) fn status(
         &mut self,
-        cx: &mut Context<impl Host>,
-        key @ (shard, group): &GroupKey,
+        cx: &Context<impl Host>,
+        key @ (shard, _): &GroupKey,
         log: LogRef,
-        rewind_to: Option<u64>,
     ) -> GroupStatusView {
         let running = self.get_mut(key);
         let activity = running.map(|running| running.machine.activity());
         let activity = activity.unwrap_or_default();
         let now = cx.mono;
-        let settings = cx.queue_settings(shard);
-        let is_kept = cx.is_in_backlog(shard, group);
-        let limit = settings.max_backlog_bytes;
-        let rewind = rewind_to.zip(limit).filter(|_| is_kept);
         GroupStatusView {
             oldest_claim: activity
                 .oldest_claim
@@ -51,10 +47,32 @@ impl Groups {
             last_poll_ms_ago: activity.last_poll.map(|at| millis(at, now)),
             last_connected_poll_ms_ago: activity.last_connected_poll.map(|at| millis(at, now)),
             backlog_bytes: cx.backlog_bytes(log),
-            max_backlog_bytes: limit,
-            rewind: rewind.map(|(to, limit)| self.sizes.ask(cx, Asker::Rewind(to), log, to, limit)),
-            request_id: 0,
+            max_backlog_bytes: cx.queue_settings(shard).max_backlog_bytes,
+            ..GroupStatusView::default()
         }
+    }
+
+    /// What a seek back to `to` would do to the backlog, if that has a limit, or why the seek would be refused.
+    pub(super) fn try_rewind(
+        &mut self,
+        cx: &mut Leading<impl Host>,
+        caches: &mut Caches,
+        key @ (shard, group): &GroupKey,
+        log: LogRef,
+        to: u64,
+    ) -> Result<Option<RewindView>, GroupRefusal> {
+        let asker = Asker::Rewind(to);
+        let is_kept = cx.queue_settings(shard).keep_for.contains(&**group);
+        // A log has one measurement at a time, and the check of the followers may need one too.
+        if is_kept && !self.sizes.has_begun(asker, log) {
+            match self.check_followers(cx, caches, log, key, to) {
+                Err(GroupRefusal::Busy) => return Ok(Some(RewindView::Measuring)),
+                checked => checked?,
+            }
+        }
+        let limit = cx.queue_settings(shard).max_backlog_bytes;
+        let limit = limit.filter(|_| cx.is_in_backlog(shard, group));
+        Ok(limit.map(|limit| self.sizes.ask(cx, asker, log, to, limit)))
     }
 
     /// Works on the admin port's question, if there is one, and answers it once all shards of this core are measured.

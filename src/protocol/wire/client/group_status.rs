@@ -8,7 +8,7 @@ use super::messages::message;
 
 message! {
     /// Asks for a group's status. With `rewind_to`, it also asks what the shard's backlog would be if the
-    /// group stood at that offset.
+    /// group stood at that offset, and whether its followers allow that.
     extension scoped "felix-uring.group_status" GroupStatus {
         stream: String,
         shard: u32,
@@ -30,6 +30,7 @@ message! {
         backlog_bytes?: u64,
         max_backlog_bytes?: u64,
         rewind?: RewindView,
+        rewind_refusal?: String,
         request_id: u64,
     }
 }
@@ -57,7 +58,7 @@ pub struct RetryView {
     pub in_ms: u64,
 }
 
-/// The answer to `rewind_to`, if the stream has a limit and keeps its records for the group.
+/// The answer to `rewind_to`, if the stream keeps its records for the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RewindView {

@@ -260,11 +260,10 @@ impl<H: Host> Leading<'_, H> {
         machine.is_some_and(|machine| machine.latest_start_above(offset).is_some())
     }
 
-    /// Whether this broker does not know where a follower's log begins.
-    pub(crate) fn has_unheard_follower(&self, log: LogRef) -> bool {
-        let led = self.leader.shard_of(log);
-        let machine = led.and_then(|led| led.machine.as_ref());
-        machine.is_some_and(|machine| machine.has_unheard_follower())
+    /// A follower of whose log this broker does not know where it begins.
+    pub(crate) fn unheard_follower(&self, log: LogRef) -> Option<NodeId> {
+        let machine = self.leader.shard_of(log)?.machine.as_ref()?;
+        machine.unheard_follower().cloned()
     }
 
     /// How far whoever may lead next is known to hold a log; without followers, its durable tail.

@@ -1,6 +1,7 @@
 //! The log start offsets of a stream's followers. The leader tells them how far they may trim. It rebuilds a follower
 //! that has trimmed records that retention must keep, or whose group positions lie past dead letters that it lacks.
 
+use felix_uring_protocol::ids::NodeId;
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
 use super::{ShardLeader, ShippedLog};
@@ -78,10 +79,11 @@ impl ShardLeader {
             .max()
     }
 
-    /// Whether a follower has not answered this leader, which therefore does not know where that log begins.
-    pub fn has_unheard_follower(&self) -> bool {
+    /// A follower that has not answered this leader, which therefore does not know where that log begins.
+    pub fn unheard_follower(&self) -> Option<&NodeId> {
         let mut cursors = self.logs[0].cursors.iter();
-        cursors.any(|cursor| cursor.exchange.heard.is_none())
+        let place = cursors.position(|cursor| cursor.exchange.heard.is_none())?;
+        self.spec.followers.get(place)
     }
 
     /// Whether a follower lacks records from `queue_start` on, and has had no verdict yet.
