@@ -120,7 +120,7 @@ impl BlockingCore {
         }
         if let Some(scrubber) = &self.scrubber {
             scrubber.take_sealed(&mut self.machine);
-            scrubber.on_pool_event(&event);
+            scrubber.on_pool_event(&mut event);
         }
         match event {
             PoolEvent::Segment { seq, file, .. } => {

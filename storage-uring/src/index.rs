@@ -180,6 +180,19 @@ impl LogIndex {
         (!self.is_overlaid(offset)).then_some(entry.place)
     }
 
+    /// The reach of a [`Self::stretch`] from `offset` that holds about `record_bytes`, or the rest of its segment.
+    pub(crate) fn reach_for(&self, offset: u64, record_bytes: u64) -> u64 {
+        let after = self.entries.partition_point(|entry| entry.offset <= offset);
+        let first = after.saturating_sub(1);
+        let intervals = record_bytes.div_ceil(INDEX_EVERY_BYTES) as usize;
+        match (self.entries.get(first), self.entries.get(first + intervals)) {
+            (Some(first), Some(beyond)) if beyond.prev.segment_id() == first.place.segment_id() => {
+                u64::from(beyond.prev.position.saturating_sub(first.place.position))
+            }
+            _ => u64::MAX,
+        }
+    }
+
     /// Ends the interval that holds `offset` with the extent at `prev`, whose records end at `end`. The rest becomes an
     /// interval that starts at `place`. Returns false if those records lie below the interval.
     pub(crate) fn split(&mut self, offset: u64, (prev, end): (Place, u64), place: Place) -> bool {

@@ -19,6 +19,7 @@ use crate::machine::ReadBatch;
 use crate::name::LogId;
 use crate::offsets::Offsets;
 use crate::recovery::corrupt_records;
+use crate::survey::SegmentId;
 
 /// The default read for an extent header is `WINDOW` bytes long. It starts two 4 KiB blocks before the header's block,
 /// so that it also covers small earlier extents.
@@ -123,8 +124,14 @@ pub(crate) struct ReadWalk {
     at_once: Option<WantedRead>,
     /// The extents of the walk if their locations are known, oldest first.
     located: Vec<LocatedExtent>,
-    /// The bytes of those that were fetched and have not been visited, oldest first.
+    /// The bytes of those, or of a run in a regrouped segment, that were fetched and have not been visited, oldest first.
     fetched: Vec<(WantedRead, Bytes)>,
+    /// The oldest extent that the walk can need, if that is known.
+    oldest: Place,
+    /// The extent at which the last run was requested. If the run lacks it, the walk reads on as in any other segment.
+    run_end: Place,
+    /// The bytes of the extents whose records were returned.
+    used_bytes: u64,
     forward: bool,
     batch: ReadBatch,
     payload_bytes: usize,
@@ -150,10 +157,27 @@ impl ReadWalk {
             at_once: None,
             located: Vec::new(),
             fetched: Vec::new(),
+            oldest: Place::NONE,
+            run_end: Place::NONE,
+            used_bytes: 0,
             forward: false,
             batch: ReadBatch::empty_at(from),
             payload_bytes: 0,
             stopped_by: None,
+        }
+    }
+
+    /// Like `new`, for an interval that begins with the extent at `oldest`.
+    pub(crate) fn from_oldest(
+        log: LogId,
+        from: u64,
+        max_bytes: usize,
+        oldest: Place,
+        interval: Interval,
+    ) -> Self {
+        Self {
+            oldest,
+            ..Self::new(log, from, max_bytes, interval)
         }
     }
 
@@ -223,6 +247,34 @@ impl ReadWalk {
             let window = WantedRead::in_segment_of(extent.place, start, extent.len);
             self.fetched.push((window, own));
         }
+    }
+
+    /// After a [`WalkStep::Read`] in a regrouped segment, where a log's extents lie side by side as a *run*: the original
+    /// positions of all that the walk still needs there. Pass them to [`Self::on_run_extent`], oldest first, and `step` on
+    /// without input.
+    pub(crate) fn request_run(&mut self) -> Option<Range<u64>> {
+        if self.forward || !self.oldest.is_some() || self.run_end == self.cursor {
+            return None;
+        }
+        self.run_end = self.cursor;
+        self.fetched.clear();
+        let begins_here = self.oldest.segment_id() == self.cursor.segment_id();
+        let start = if begins_here { self.oldest.position } else { 0 };
+        Some(u64::from(start.min(self.cursor.position))..u64::from(self.cursor.position) + 1)
+    }
+
+    pub(crate) fn on_run_extent(&mut self, position: u32, bytes: Bytes) {
+        let window = WantedRead::in_segment_of(self.run_end, position.into(), bytes.len() as u64);
+        self.fetched.push((window, bytes));
+    }
+
+    /// The segment of the next extent to visit; at first, that of the walk's newest.
+    pub(crate) fn segment(&self) -> SegmentId {
+        self.cursor.segment_id()
+    }
+
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.used_bytes
     }
 
     /// Runs the whole walk, with blocking reads.
@@ -303,8 +355,8 @@ impl ReadWalk {
                 return Ok(WalkStep::Read(read));
             }
         }
-        while let Some(found) = self.found.pop() {
-            let Some(bytes) = self.extent_bytes(&found) else {
+        while let Some(mut found) = self.found.pop() {
+            let Some(bytes) = found.bytes.take().or_else(|| self.extent_bytes(&found)) else {
                 let read = whole_extent(&found);
                 let place = found.place;
                 self.found.push(found);
@@ -314,9 +366,10 @@ impl ReadWalk {
                 return Ok(WalkStep::Read(read));
             };
             match self.take(&found, &bytes) {
-                Ok(true) => {}
+                Ok(true) => self.used_bytes += bytes.len() as u64,
                 Ok(false) => break,
                 Err(error) => {
+                    found.bytes = Some(bytes);
                     self.found.push(found);
                     if self.batch.records.is_empty() {
                         return Err(error);
@@ -339,8 +392,15 @@ impl ReadWalk {
         let is_here = |(window, _): &mut (WantedRead, Bytes)| {
             window.segment == place.segment && window.position == u64::from(place.position)
         };
-        if let Some(fetched) = self.fetched.pop_if(is_here) {
-            self.window = Some(fetched);
+        // A run also holds the log's events, and truncated extents to which no back pointer leads.
+        let is_passed = |(window, _): &mut (WantedRead, Bytes)| {
+            window.segment == place.segment && window.position > u64::from(place.position)
+        };
+        while self.fetched.pop_if(is_passed).is_some() {}
+        let fetched = self.fetched.pop_if(is_here);
+        let is_fetched = fetched.is_some();
+        if is_fetched {
+            self.window = fetched;
         }
         let (Some(at), Some((_, window))) = (self.in_window(place, 0), &self.window) else {
             if let Some(window) = self.next_window(place) {
@@ -377,7 +437,11 @@ impl ReadWalk {
         self.guess_next(place, &header);
         if header.first_offset < self.cap {
             let total = header.total_len();
-            let kept = (bytes.len() >= total).then(|| own_bytes(&bytes, 0..total));
+            let kept = if is_fetched && bytes.len() == total {
+                Some(bytes)
+            } else {
+                (bytes.len() >= total).then(|| own_bytes(&bytes, 0..total))
+            };
             self.found.push(Found {
                 place,
                 header,

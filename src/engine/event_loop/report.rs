@@ -216,6 +216,8 @@ impl<H: Host> EventLoop<H> {
         m.storage_free_failures.set_total(stats.free_failures);
         m.storage_segments_rewritten
             .set_total(commits.segments_rewritten);
+        m.storage_regroup_demands
+            .set_total(commits.segments_demanded);
         m.storage_rewrite_copied_bytes
             .set_total(commits.rewrite_copied_bytes);
         m.storage_rewrite_returned_bytes

@@ -201,6 +201,7 @@ metrics! {
         counter storage_segments_recycled "storage_segments_recycled_total" "Freed or rewritten segments whose old file was used again.";
         counter storage_free_failures "storage_segment_free_failures_total" "Failed attempts to free a segment. They are retried.";
         counter storage_segments_rewritten "storage_segments_rewritten_total" "Segments rewritten to drop deleted records or to group records by shard.";
+        counter storage_regroup_demands "storage_regroup_demands_total" "Segments regrouped early because their readers wasted disk reads. Those readers pause meanwhile.";
         counter storage_rewrite_copied_bytes "storage_rewrite_copied_bytes_total" "Bytes written to rewrite segments.";
         counter storage_rewrite_returned_bytes "storage_rewrite_returned_bytes_total" "Bytes by which rewritten segments became shorter.";
         counter storage_rewrite_failures "storage_segment_rewrite_failures_total" "Attempts to rewrite a segment that failed; the segment stays as it was.";

@@ -517,7 +517,7 @@ pub const SETTINGS: &[Setting] = &[
         "regroup-after-s",
         Whole(0, 30 * 86_400),
         Default("60"),
-        "Age in s at which a segment with small records of many shards is written once more, grouped by shard, so that one shard is cheap to read; 0: never",
+        "Age in s at which a segment with small records of many shards is written once more, grouped by shard, so that one shard is cheap to read. A replay brings that forward; 0: never",
     ),
     setting(
         STORAGE,

@@ -3,7 +3,8 @@
 //! A reader that starts where an earlier read ended counts as sequential. The next *stretches* (offset ranges) of its
 //! log are then read while the reader processes the previous stretch, several at once if they are short, so that the
 //! disk and the reader do not wait for each other. A stretch's records beyond the requested bytes are kept for the next
-//! request. A reader's first read starts no read-ahead.
+//! request. Read-ahead begins only once a reader has come some way, since one that takes a little from each of
+//! many logs in turn would come back too late for it.
 //!
 //! Invariants: at most `READS_AHEAD_MAX` stretches and `BYTES_AHEAD_MAX` bytes are held; a stretch is returned only
 //! for the offset it begins at, and only while no event has changed the log since.
@@ -50,6 +51,14 @@ pub(super) struct Ahead {
     pub bytes: u64,
 }
 
+/// What is known of a reader at the end of its last read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Trail {
+    pub last_record_bytes: usize,
+    /// The payload that it has read without a gap.
+    pub sequential_bytes: usize,
+}
+
 /// Receives the result of a read-ahead.
 pub(super) type AheadSlot = Slot<Result<ReadBatch, ReadError>>;
 
@@ -62,8 +71,8 @@ struct AheadEntry {
 #[derive(Default)]
 pub(super) struct ReadsAhead {
     entries: Vec<AheadEntry>,
-    /// Log and offset where reads ended, with the length of each read's last record; oldest first.
-    ends: VecDeque<((LogRef, u64), usize)>,
+    /// Log and offset where reads ended; oldest first.
+    ends: VecDeque<((LogRef, u64), Trail)>,
     /// Number of read-aheads still in flight.
     running: usize,
     /// The latest small read results, cached until the next periodic call of `on_tick`.
@@ -93,11 +102,10 @@ impl ReadsAhead {
         self.entries.iter().position(|entry| is_it(&entry.ahead))
     }
 
-    /// If a read of `log` at `from` continues where an earlier one ended, forgets that end and returns the length of
-    /// the record before it.
-    pub(super) fn take_end(&mut self, log: LogRef, from: u64) -> Option<usize> {
+    /// If a read of `log` at `from` continues where an earlier one ended, forgets that end and returns its trail.
+    pub(super) fn take_end(&mut self, log: LogRef, from: u64) -> Option<Trail> {
         let at = self.ends.iter().position(|(end, _)| *end == (log, from))?;
-        self.ends.remove(at).map(|(_, record_bytes)| record_bytes)
+        self.ends.remove(at).map(|(_, trail)| trail)
     }
 
     /// Caches a small read result. A consumer group uses only the first few records of a result and then requests the
@@ -137,12 +145,12 @@ impl ReadsAhead {
         self.answers.clear();
     }
 
-    /// Notes that a read of `log` ended at `next`, after a record of `record_bytes`.
-    pub(super) fn ended(&mut self, log: LogRef, next: u64, record_bytes: usize) {
+    /// Notes that a read of `log` ended at `next`.
+    pub(super) fn ended(&mut self, log: LogRef, next: u64, trail: Trail) {
         if self.ends.len() == ENDS_MAX {
             self.ends.pop_front();
         }
-        self.ends.push_back(((log, next), record_bytes));
+        self.ends.push_back(((log, next), trail));
     }
 
     /// Registers a read-ahead and returns the slot for its result; `None` if the limits are reached.
@@ -272,15 +280,19 @@ mod tests {
     fn only_a_read_that_continues_another_counts_as_sequential() {
         let mut ahead = ReadsAhead::default();
         let (log, other) = (LogRef(1), LogRef(2));
+        let trail = Trail {
+            last_record_bytes: 100,
+            sequential_bytes: 300,
+        };
         assert_eq!(ahead.take_end(log, 0), None);
-        ahead.ended(log, 10, 100);
+        ahead.ended(log, 10, trail);
         assert_eq!(ahead.take_end(other, 10), None, "another log");
         assert_eq!(ahead.take_end(log, 11), None, "another offset");
-        assert_eq!(ahead.take_end(log, 10), Some(100));
+        assert_eq!(ahead.take_end(log, 10), Some(trail));
         assert_eq!(ahead.take_end(log, 10), None, "one reader went on there");
-        ahead.ended(log, 20, 100);
+        ahead.ended(log, 20, trail);
         for log in 3..3 + ENDS_MAX as u32 {
-            ahead.ended(LogRef(log), 5, 100);
+            ahead.ended(LogRef(log), 5, trail);
         }
         assert_eq!(ahead.take_end(log, 20), None, "forgotten for newer ones");
         assert!(ahead.ends.len() <= ENDS_MAX);

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::ahead::ReadsAhead;
+use super::device_queue::ReadShare;
 use super::opener::{Opener, OpenerRequest};
 use super::reading::Reading;
 use super::repaired::RepairRecorder;
@@ -88,7 +89,10 @@ impl Core {
         config: StorageConfig,
         recovered: Arc<RecoveredSet>,
     ) -> Result<Self, StorageError> {
-        let ring = Ring::new(config.queue_depth).map_err(StorageError::Ring)?;
+        let dir_of = |core| recovered.data_dir.layout.core(core);
+        let all_dirs = (0..config.core_count).map(dir_of);
+        let read_share = ReadShare::of_core(&dir_of(config.core_index), all_dirs);
+        let ring = Ring::new(config.queue_depth, read_share).map_err(StorageError::Ring)?;
         let bell = ring.clone_eventfd().map_err(StorageError::Ring)?;
         let (machine, pool) =
             recovered.resume_core(&config, OldContent::Overwritten, move || ring_bell(&bell))?;
@@ -228,7 +232,7 @@ impl Core {
         }
     }
 
-    fn update_pool_gauges(&self) {
+    pub(super) fn update_pool_gauges(&self) {
         let (stats, gauges) = (self.machine.stats(), &self.pool.gauges);
         let is_waiting = self.machine.waiting_for_segment_since_us().is_some();
         gauges.commits.store(stats.commits, Ordering::Relaxed);
@@ -245,6 +249,8 @@ impl Core {
         gauges.foreground.total_cost.store(cost, Ordering::Relaxed);
         let is_busy = self.machine.oldest_segment_in_flight().is_some();
         gauges.foreground.is_busy.store(is_busy, Ordering::Relaxed);
+        let has_demand = self.machine.has_read_demand();
+        gauges.has_read_demand.store(has_demand, Ordering::Relaxed);
         let needs_reserve = self.machine.needs_reserve_segment();
         gauges.needs_reserve.store(needs_reserve, Ordering::Relaxed);
     }
@@ -396,9 +402,9 @@ impl Core {
     }
 
     fn take_pool_events(&mut self) {
-        while let Some(event) = self.pool.poll_event() {
+        while let Some(mut event) = self.pool.poll_event() {
             self.has_pool_event = true;
-            self.scrubber.on_pool_event(&event);
+            self.scrubber.on_pool_event(&mut event);
             match event {
                 PoolEvent::Segment {
                     seq,

@@ -2,7 +2,6 @@
 //! segment, or from the shared block cache.
 
 use std::cell::RefMut;
-use std::fs::File;
 use std::future::poll_fn;
 use std::ops::Range;
 use std::rc::Rc;
@@ -22,6 +21,8 @@ use crate::walk::{EXTENT_BYTES, ReadWalk, WantedRead};
 
 /// How many overlapping reads of other readers a read waits for before it goes to the device itself.
 const WAITS_MAX: usize = 4;
+/// The most that is read as one run. Only truncated or very large extents take a run beyond it.
+const RUN_BYTES_MAX: u64 = 2 << 20;
 
 /// Asks the scrub to check a segment's checksums now. Until they pass, recovery will not use its segment index.
 fn suspect(shared: &Shared, core: u16, segment: u64) {
@@ -78,31 +79,9 @@ pub(super) async fn fetch(
     unshared: Range<u64>,
     frames: &mut Option<Frames>,
 ) -> Result<Bytes, ReadError> {
-    let key = (wanted.core, wanted.segment);
-    let open = shared.core.borrow_mut().reading.segment(key);
-    let segment = match open {
-        Some(segment) => segment,
-        None => {
-            let opening = shared.core.borrow_mut().reading.start_opening(key)?;
-            poll_fn(|cx| opening.borrow_mut().poll(cx.waker())).await?
-        }
-    };
+    let segment = open(shared, wanted).await?;
     let read = async |position: u64, len: u64, unshared: Range<u64>| {
-        let result = if segment.is_shared_with(log) {
-            let written_end = shared.core.borrow().written_end(key.0, key.1);
-            read_shared(
-                shared,
-                &segment,
-                position..position + len,
-                unshared,
-                written_end,
-            )
-            .await
-        } else {
-            let draft = buffer(shared, len)?;
-            transfer(shared, &segment.file, position, draft, 0..len as usize).await
-        };
-        result.inspect_err(|_| suspect(shared, wanted.core, wanted.segment))
+        read_range(shared, &segment, log, position..position + len, unshared).await
     };
     let Some(map) = &segment.map else {
         return read(wanted.position, wanted.len, unshared).await;
@@ -138,6 +117,71 @@ pub(super) async fn fetch(
     Ok(gathered.into())
 }
 
+/// Gives the walk its whole run, if `wanted` lies in a regrouped segment. Returns false if it has to be read as usual.
+pub(super) async fn fetch_run(
+    shared: &Rc<Shared>,
+    walk: &mut ReadWalk,
+    wanted: WantedRead,
+) -> Result<bool, ReadError> {
+    let segment = open(shared, wanted).await?;
+    let map = segment.map.as_ref().filter(|map| map.is_regrouped());
+    let Some((map, positions)) = map.and_then(|map| Some((map, walk.request_run()?))) else {
+        return Ok(false);
+    };
+    let log = walk.log();
+    let (position, len) = (positions.start, positions.end - positions.start);
+    if map.bytes_between(log, position, len) > RUN_BYTES_MAX {
+        return Ok(false);
+    }
+    let read = async |range: Range<u64>| {
+        // Only the first and the last block hold extents of other logs.
+        let unshared = range.start + ALIGN as u64..range.end.saturating_sub(ALIGN as u64);
+        read_range(shared, &segment, log, range, unshared).await
+    };
+    let ranges = map
+        .file_ranges(log, position, len)
+        .filter(|range| !range.is_empty());
+    // Neighbouring windows may share a frame, whose extents must be given once.
+    let mut unseen = positions;
+    for bytes in join_all(ranges.map(read)).await {
+        let bytes = bytes?;
+        map.visit_extents(&bytes, log, &unseen.clone(), |piece| {
+            unseen.start = u64::from(piece.position) + 1;
+            walk.on_run_extent(piece.position, bytes.slice_ref(piece.bytes));
+        });
+    }
+    Ok(true)
+}
+
+async fn open(shared: &Rc<Shared>, wanted: WantedRead) -> Result<Rc<OpenSegment>, ReadError> {
+    let key = (wanted.core, wanted.segment);
+    if let Some(segment) = shared.core.borrow_mut().reading.segment(key) {
+        return Ok(segment);
+    }
+    let opening = shared.core.borrow_mut().reading.start_opening(key)?;
+    poll_fn(|cx| opening.borrow_mut().poll(cx.waker())).await
+}
+
+/// Reads a range of a segment's present file for `log`.
+async fn read_range(
+    shared: &Rc<Shared>,
+    segment: &OpenSegment,
+    log: LogId,
+    range: Range<u64>,
+    unshared: Range<u64>,
+) -> Result<Bytes, ReadError> {
+    let (core, seq) = segment.key;
+    let result = if segment.is_shared_with(log) {
+        let written_end = shared.core.borrow().written_end(core, seq);
+        read_shared(shared, segment, range, unshared, written_end).await
+    } else {
+        let len = range.end - range.start;
+        let draft = buffer(shared, len)?;
+        transfer(shared, segment, range.start, draft, 0..len as usize).await
+    };
+    result.inspect_err(|_| suspect(shared, core, seq))
+}
+
 /// Reads `range` through the shared block cache, waiting for overlapping reads in flight. Only blocks below
 /// `written_end`, the end of the segment's durable bytes, are cached. Sample `written_end` before the read, or a block
 /// that was read half-written could be cached. Blocks in `unshared` are of no use to other logs, and are not cached.
@@ -165,7 +209,7 @@ async fn read_shared(
     let mut draft = buffer(shared, range.end - range.start)?;
     let gap = held.copy_into(draft.bytes_mut());
     let claim = blocks().claim(segment.id, start..end, written_end);
-    let read = transfer(shared, &segment.file, range.start, draft, gap.clone()).await;
+    let read = transfer(shared, segment, range.start, draft, gap.clone()).await;
     let claimed = read.as_deref().map(|bytes| &bytes[gap.start..]);
     blocks().on_read(claim, claimed.unwrap_or_default(), unshared);
     read
@@ -181,7 +225,7 @@ fn buffer(shared: &Shared, len: u64) -> Result<Draft, ReadError> {
 /// Returns the whole buffer, or the part before the end of the file if that lies in `gap`.
 async fn transfer(
     shared: &Rc<Shared>,
-    file: &Rc<File>,
+    segment: &OpenSegment,
     position: u64,
     mut draft: Draft,
     gap: Range<usize>,
@@ -189,10 +233,11 @@ async fn transfer(
     let step = shared.core.borrow().config.max_transfer_bytes;
     let mut end = draft.bytes_mut().len();
     let mut at = gap.start;
+    (shared.core.borrow_mut().machine).on_device_read(segment.key, gap.len() as u64);
     while at < gap.end {
         let slot = Slot::new(None);
         shared.core.borrow_mut().start_read(ReadOp {
-            file: Rc::clone(file),
+            file: Rc::clone(&segment.file),
             position: position + at as u64,
             draft,
             at,

@@ -10,6 +10,7 @@ mod ahead;
 mod blocks;
 mod core;
 mod damage;
+mod device_queue;
 mod fetch;
 mod opener;
 mod read;

@@ -3,22 +3,24 @@
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
+use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Waker};
+use std::time::{Duration, Instant};
 
-use shard_executor::rt::spawn_local;
+use shard_executor::rt::{sleep, spawn_local};
 
-use super::Shared;
-use super::ahead::{Ahead, AheadSlot, Version, split_off};
+use super::ahead::{Ahead, AheadSlot, Trail, Version, split_off};
 use super::blocks::SHARED_WINDOW_BYTES;
 use super::core::Core;
 use super::damage::relink;
-use super::fetch::{fetch, fetch_located};
+use super::fetch::{fetch, fetch_located, fetch_run};
+use super::{Shared, turn};
 use crate::error::ReadError;
-use crate::format::Place;
 use crate::format::record::RECORD_HEADER_BYTES;
-use crate::index::{INDEX_EVERY_BYTES, Stretch};
+use crate::format::{ALIGN, Place};
+use crate::index::{INDEX_EVERY_BYTES, Interval, Stretch};
 use crate::machine::logs::LogState;
 use crate::machine::{LogRef, ReadBatch};
 use crate::walk::{EXTENT_BYTES as LONGEST_EXTENT_BYTES, LocatedExtent, ReadWalk, WalkStep};
@@ -31,6 +33,13 @@ const BYTES_OF_A_READER: u64 = 2 << 20;
 const READS_OF_A_READER: usize = 8;
 /// The least size of a read-ahead, however little the reader requests at a time.
 const REACH_MIN_BYTES: u64 = 256 * 1024;
+/// A reader gets read-ahead once it has read so much without a gap, which is more than one poll of small records.
+const SEQUENTIAL_BYTES: usize = 192 * 1024;
+/// A read of at least so many bytes waits for a segment that is being regrouped for its readers, but only so long. It
+/// looks again at this interval.
+const BULK_READ_BYTES: usize = 32 * 1024;
+const REGROUPING_WAIT: Duration = Duration::from_secs(1);
+const REGROUPING_POLL: Duration = Duration::from_millis(4);
 
 /// Counts a read as in flight until the permit is dropped, which keeps the segments that the read may visit from being
 /// freed. Do not await between planning the walk and taking the permit: a segment could be freed meanwhile.
@@ -62,6 +71,9 @@ pub(super) async fn read(
     from: u64,
     max_bytes: usize,
 ) -> Result<ReadBatch, ReadError> {
+    if max_bytes >= BULK_READ_BYTES && shared.core.borrow().machine.has_read_demand() {
+        await_regrouping(shared, log, from).await;
+    }
     let now = version(shared, log);
     if let Some(batch) = shared
         .core
@@ -73,11 +85,12 @@ pub(super) async fn read(
     }
     let is_settled = !shared.core.borrow().machine.log_state(log).is_in_flux();
     // Start the read-ahead before waiting, so that the disk works on the next reads while this one is decoded.
-    let last_record_bytes = shared.core.borrow_mut().ahead.take_end(log, from);
+    let trail = shared.core.borrow_mut().ahead.take_end(log, from);
+    let trail = trail.unwrap_or_default();
     // Damage tends to go on, and a large read that fails is wasted.
     let is_at_damage = shared.core.borrow().machine.is_at_damage(log, from);
-    if let Some(record_bytes) = last_record_bytes.filter(|_| !is_at_damage) {
-        read_ahead(shared, log, from, max_bytes, record_bytes);
+    if trail.sequential_bytes >= SEQUENTIAL_BYTES && !is_at_damage {
+        read_ahead(shared, log, from, max_bytes, trail.last_record_bytes);
     }
     let made = shared.core.borrow_mut().ahead.take(now, from);
     let batch = match made {
@@ -94,14 +107,39 @@ pub(super) async fn read(
         },
     };
     let mut core = shared.core.borrow_mut();
-    let record_bytes = batch.records.last().map_or(0, |it| it.len());
-    core.ahead.ended(log, batch.next_offset, record_bytes);
+    let read_bytes: usize = batch.records.iter().map(|record| record.len()).sum();
+    let trail = Trail {
+        last_record_bytes: batch.records.last().map_or(0, |record| record.len()),
+        sequential_bytes: trail.sequential_bytes.saturating_add(read_bytes),
+    };
+    core.ahead.ended(log, batch.next_offset, trail);
     if is_settled {
         core.ahead.keep_answer(now, &batch);
     }
     core.reads_ahead += u64::from(was_made);
     drop(core);
     Ok(batch)
+}
+
+/// The caller must hold no [`Permit`], since readers switch to a rewritten file only once the older reads have ended.
+async fn await_regrouping(shared: &Rc<Shared>, log: LogRef, from: u64) {
+    let deadline = Instant::now() + REGROUPING_WAIT;
+    while awaits_regrouping(&shared.core.borrow(), log, from) && Instant::now() < deadline {
+        // The periodic sweep would take each step of sealing and examining the segment too late.
+        shared.core.borrow_mut().reclaim(false);
+        turn(shared);
+        sleep(REGROUPING_POLL).await;
+    }
+}
+
+fn awaits_regrouping(core: &Core, log: LogRef, from: u64) -> bool {
+    let state = core.machine.log_state(log);
+    let tail = core.machine.durable_tail(log);
+    let interval = state.index.interval(from, tail);
+    let is_awaited = |segment| core.machine.awaits_regrouping(segment, core.now_us());
+    !core.stopped
+        && !is_in_memory(state, from, tail)
+        && interval.is_some_and(|interval| is_awaited(interval.newest.segment_id()))
 }
 
 /// Reads from disk; `None` if the records are in memory or there is nothing to read. If the log is truncated during
@@ -279,6 +317,9 @@ fn stretch_ahead(
     if state.damage.is_some() || from < state.base || is_in_memory(state, from, tail) {
         return None;
     }
+    if core.machine.has_read_demand() && awaits_regrouping(&core, version.log, from) {
+        return None;
+    }
     let of = |end, bytes| Ahead {
         version,
         from,
@@ -290,6 +331,10 @@ fn stretch_ahead(
         .saturating_mul(4)
         .max(REACH_MIN_BYTES)
         .min(longest);
+    if let Some((oldest, interval)) = regrouped_run(&core, state, from..tail, reach, reach) {
+        let walk = ReadWalk::from_oldest(state.id, from, usize::MAX, oldest, interval);
+        return Some((walk, of(interval.end, reach)));
+    }
     let stretch = state.index.stretch(from, tail, reach);
     let located = locate(&core, version.log, from, max_bytes, stretch.as_ref());
     if let Some(end) = located.last().map(|extent| extent.end_offset) {
@@ -303,7 +348,7 @@ fn stretch_ahead(
         return Some((walk, of(stretch.interval.end, bytes)));
     }
     let interval = state.index.interval(from, tail)?;
-    let walk = ReadWalk::new(state.id, from, usize::MAX, interval);
+    let walk = walk_of_interval(state, from, usize::MAX, interval);
     let bytes = INDEX_EVERY_BYTES + LONGEST_EXTENT_BYTES;
     Some((walk, of(interval.end, bytes)))
 }
@@ -329,14 +374,22 @@ async fn run(
     walk: &mut ReadWalk,
     has_room: impl Fn(u64) -> bool,
 ) -> Result<ReadBatch, ReadError> {
-    let mut work = pin!(fetch_and_step(&permit.shared, walk, has_room));
-    poll_fn(|cx| {
-        let progress = work.as_mut().poll(cx);
-        // One system call starts all the disk reads that the walk has just queued.
-        permit.shared.core.borrow_mut().submit();
-        progress
-    })
-    .await
+    let segment = walk.segment();
+    let result = {
+        let mut work = pin!(fetch_and_step(&permit.shared, walk, has_room));
+        poll_fn(|cx| {
+            let progress = work.as_mut().poll(cx);
+            // One system call starts all the disk reads that the walk has just queued.
+            permit.shared.core.borrow_mut().submit();
+            progress
+        })
+        .await
+    };
+    let mut core = permit.shared.core.borrow_mut();
+    let now_us = core.now_us();
+    core.machine
+        .on_read_used(segment, walk.used_bytes(), now_us);
+    result
 }
 
 async fn fetch_and_step(
@@ -350,6 +403,9 @@ async fn fetch_and_step(
         match walk.step(input.take())? {
             WalkStep::Done(batch) => return Ok(batch),
             WalkStep::Read(wanted) => {
+                if fetch_run(shared, walk, wanted).await? {
+                    continue;
+                }
                 if !has_room(wanted.len) {
                     return Err(ReadError::Overloaded);
                 }
@@ -367,8 +423,35 @@ async fn fetch_and_step(
     }
 }
 
-/// The extents to fetch one by one for a read at `from`. Empty if `stretch` covers several extents, since one long disk
-/// read is cheaper than many short ones.
+/// If `offsets` begin in a regrouped segment, the first extent and the intervals that hold about `record_bytes`, as far as
+/// they fit in `file_bytes`.
+fn regrouped_run(
+    core: &Core,
+    state: &LogState,
+    offsets: Range<u64>,
+    record_bytes: u64,
+    file_bytes: u64,
+) -> Option<(Place, Interval)> {
+    let (from, tail) = (offsets.start, offsets.end);
+    let oldest = state.index.first_of_interval(from)?;
+    let map = core.reading.regrouped(oldest.segment_id())?;
+    let wanted = state.index.reach_for(from, record_bytes);
+    let reach = map.reach(state.id, oldest.position.into(), wanted, file_bytes);
+    let stretch = state.index.stretch(from, tail, reach);
+    let interval = stretch.map(|stretch| stretch.interval);
+    Some((
+        oldest,
+        interval.or_else(|| state.index.interval(from, tail))?,
+    ))
+}
+
+fn walk_of_interval(state: &LogState, from: u64, max_bytes: usize, interval: Interval) -> ReadWalk {
+    let oldest = state.index.first_of_interval(from).unwrap_or(Place::NONE);
+    ReadWalk::from_oldest(state.id, from, max_bytes, oldest, interval)
+}
+
+/// The extents to fetch one by one for a read at `from`. Empty if they take up a good part of `stretch`, since one long
+/// disk read is cheaper than many short ones.
 fn locate(
     core: &Core,
     log: LogRef,
@@ -376,9 +459,6 @@ fn locate(
     max_bytes: usize,
     stretch: Option<&Stretch>,
 ) -> Vec<LocatedExtent> {
-    if stretch.is_some_and(|stretch| stretch.span_bytes() > 0) {
-        return Vec::new();
-    }
     let window_bytes = |place: Place| {
         if core.reading.is_shared(place.segment_id()) {
             SHARED_WINDOW_BYTES
@@ -386,7 +466,22 @@ fn locate(
             u32::MAX
         }
     };
-    core.machine.locate(log, from, max_bytes, window_bytes)
+    let located = core.machine.locate(log, from, max_bytes, window_bytes);
+    let spans_several = stretch.is_some_and(|stretch| stretch.span_bytes() > 0);
+    if spans_several && !is_sparse(&located) {
+        return Vec::new();
+    }
+    located
+}
+
+/// Whether reading these extents one by one takes less than half of the bytes from the first to the last.
+fn is_sparse(located: &[LocatedExtent]) -> bool {
+    let Some((last, others)) = located.split_last() else {
+        return false;
+    };
+    let span_bytes = u64::from(last.place.position - located[0].place.position);
+    let read_bytes: u64 = others.iter().map(|extent| extent.len + ALIGN as u64).sum();
+    2 * read_bytes < span_bytes
 }
 
 /// Whether a read at `from` needs no disk: the record is in memory, or `from` is at or past the tail.
@@ -426,9 +521,16 @@ fn start(
         true => asked - LONGEST_EXTENT_BYTES,
         false => asked,
     };
-    let reach =
-        within.min((core.config.max_transfer_bytes as u64).saturating_sub(READ_AROUND_BYTES));
-    let stretch = state.index.stretch(from, tail, reach);
+    let longest = (core.config.max_transfer_bytes as u64).saturating_sub(READ_AROUND_BYTES);
+    let stretch = state.index.stretch(from, tail, within.min(longest));
+    if many_at_once
+        && let Some((oldest, interval)) =
+            regrouped_run(&core, state, from..tail, asked.min(longest), longest)
+    {
+        return Ok(Some(ReadWalk::from_oldest(
+            state.id, from, max_bytes, oldest, interval,
+        )));
+    }
     if many_at_once {
         let located = locate(&core, log, from, max_bytes, stretch.as_ref());
         let walk = ReadWalk::of_located(state.id, from, max_bytes, located)
@@ -438,5 +540,11 @@ fn start(
         }
     }
     let interval = state.index.interval(from, tail);
-    Ok(interval.map(|interval| ReadWalk::new(state.id, from, max_bytes, interval)))
+    Ok(interval.map(|interval| {
+        if many_at_once {
+            walk_of_interval(state, from, max_bytes, interval)
+        } else {
+            ReadWalk::new(state.id, from, max_bytes, interval)
+        }
+    }))
 }

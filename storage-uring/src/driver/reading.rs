@@ -33,6 +33,7 @@ const IDLE_TICKS: u32 = 10;
 const SHARED_TICKS: u32 = 2;
 
 pub(super) struct OpenSegment {
+    pub key: Key,
     pub file: Rc<File>,
     /// Maps original positions to positions in this file, if the segment was rewritten.
     pub map: Option<Arc<RewrittenMap>>,
@@ -115,6 +116,12 @@ impl Reading {
         Some(open)
     }
 
+    /// The map of a regrouped segment, once that has been opened.
+    pub(super) fn regrouped(&self, key: Key) -> Option<&RewrittenMap> {
+        let map = self.maps.get(&key)?;
+        map.is_regrouped().then_some(map)
+    }
+
     /// Whether several logs were read from a segment lately.
     pub(super) fn is_shared(&self, key: Key) -> bool {
         let open = self.files.iter().find(|(held, _)| *held == key);
@@ -152,6 +159,7 @@ impl Reading {
         self.maps.extend(map.clone().map(|map| (key, map)));
         self.files_opened += 1;
         let open = Rc::new(OpenSegment {
+            key,
             file: Rc::new(file),
             map,
             id: self.files_opened,

@@ -17,6 +17,7 @@ impl Core {
     /// Asks the `SegmentPool` thread to rewrite a segment.
     pub(super) fn start_rewriting(&mut self, plan: Box<RewritePlan>) {
         let segment = plan.segment;
+        self.update_pool_gauges();
         self.rewriting.reads_before = self.next_read + 1;
         if !self.pool.request_job(self.machine.rewrite_job(plan)) {
             self.machine.on_rewrite_failed(segment, None);

@@ -16,6 +16,7 @@ use std::task::{Poll, Waker};
 use io_uring::{opcode, squeue, types};
 use shard_executor::rt::IoQueue;
 
+use super::device_queue::ReadShare;
 use crate::faults::{FaultOp, FaultState};
 use crate::machine::{Action, IoId};
 use crate::slab::Draft;
@@ -101,11 +102,14 @@ pub(super) struct Ring {
     in_kernel: usize,
     /// The most operations that may be in the kernel at once.
     pub depth: usize,
+    read_share: ReadShare,
+    /// The device's requests that the reads in the kernel take.
+    read_requests: usize,
     unsubmitted: Vec<(u16, squeue::Entry)>,
 }
 
 impl Ring {
-    pub(super) fn new(depth: u32) -> io::Result<Self> {
+    pub(super) fn new(depth: u32, read_share: ReadShare) -> io::Result<Self> {
         let depth = depth.min(MAX_DEPTH) as usize;
         // SAFETY: plain system call without pointers.
         let raw = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
@@ -122,6 +126,8 @@ impl Ring {
             backlog: VecDeque::new(),
             in_kernel: 0,
             depth,
+            read_share,
+            read_requests: 0,
             unsubmitted: Vec::new(),
         })
     }
@@ -133,7 +139,8 @@ impl Ring {
 
     /// Queues an operation; `submit` hands it to the kernel.
     pub(super) fn push(&mut self, op: Op) {
-        if self.in_kernel >= self.depth {
+        let is_behind_reads = matches!(op, Op::Read(_)) && !self.backlog.is_empty();
+        if is_behind_reads || !self.has_room_for(&op) {
             // Queue writes and flushes ahead of reads, so that readers cannot delay a commit.
             let at = match op {
                 Op::Read(_) => self.backlog.len(),
@@ -144,6 +151,28 @@ impl Ring {
             self.backlog.insert(at, op);
             return;
         }
+        self.start(op);
+    }
+
+    /// One read may always start, however long it is.
+    fn has_room_for(&self, op: &Op) -> bool {
+        let requests = self.requests_of(op);
+        let fits_device = requests == 0
+            || self.read_requests == 0
+            || self.read_requests + requests <= self.read_share.requests;
+        fits_device && self.in_kernel < self.depth
+    }
+
+    /// Only reads are counted: a commit never waits for the share, and reads leave room for it.
+    fn requests_of(&self, op: &Op) -> usize {
+        match op {
+            Op::Read(read) => self.read_share.requests_for(read.len),
+            Op::Write { .. } | Op::Flush { .. } => 0,
+        }
+    }
+
+    fn start(&mut self, op: Op) {
+        self.read_requests += self.requests_of(&op);
         let slot = self.free.pop().unwrap_or_else(|| {
             self.ops.push(None);
             self.ops.len() - 1
@@ -171,9 +200,10 @@ impl Ring {
         self.in_kernel += 1;
     }
 
-    /// How many more reads fit in half of the ring. The other half is left to commits, and to readers that come later.
+    /// How many more reads fit the device, and half of the ring. The rest is left to commits, and to readers that come later.
     pub(super) fn room_for_reads(&self) -> usize {
-        (self.depth / 2).saturating_sub(self.in_kernel + self.backlog.len())
+        let most = self.read_share.requests.min(self.depth / 2);
+        most.saturating_sub(self.in_kernel + self.backlog.len())
     }
 
     /// Whether `submit` has operations to hand over. The backlog does not count.
@@ -200,14 +230,14 @@ impl Ring {
             if let Some(op) = self.ops[usize::from(slot)].take() {
                 self.free.push(slot.into());
                 self.in_kernel -= 1;
+                self.read_requests -= self.requests_of(&op);
                 out.push(Done { op, result });
             }
         }
-        while self.in_kernel < self.depth {
-            let Some(op) = self.backlog.pop_front() else {
-                break;
-            };
-            self.push(op);
+        while self.backlog.front().is_some_and(|op| self.has_room_for(op))
+            && let Some(op) = self.backlog.pop_front()
+        {
+            self.start(op);
         }
     }
 

@@ -129,6 +129,11 @@ impl ExtentHeader {
         put_u32(out, CRC_AT, crc);
     }
 
+    /// The log that the header at the start of `bytes` names, whether or not its checksum matches.
+    pub(crate) fn unverified_log(bytes: &[u8]) -> Option<LogId> {
+        (bytes.len() >= EXTENT_HEADER_BYTES).then(|| LogId(get_u64(bytes, 8)))
+    }
+
     /// Decodes the header at the start of `bytes` and verifies its checksum, which also covers the log's name.
     pub fn decode(bytes: &[u8]) -> Result<Self, HeaderFault> {
         if bytes.len() < EXTENT_HEADER_BYTES {

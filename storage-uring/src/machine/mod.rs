@@ -26,6 +26,7 @@ mod locations;
 pub(crate) mod logs;
 pub(crate) mod moved;
 mod pacing;
+mod read_demand;
 mod recent;
 mod reclaim;
 mod reduce;
@@ -214,6 +215,8 @@ pub struct MachineStats {
     pub retention_raises: u64,
     /// Segments rewritten, to drop obsolete data or to regroup them by log.
     pub segments_rewritten: u64,
+    /// Times that readers made a segment due for regrouping.
+    pub segments_demanded: u64,
     /// Bytes written by segment rewrites.
     pub rewrite_copied_bytes: u64,
     /// Disk space that segment rewrites freed, in bytes.
@@ -283,6 +286,7 @@ pub struct CommitMachine {
     /// Indexes of recently sealed segments, until the driver takes them.
     sealed: VecDeque<(u64, SegmentIndex)>,
     reclaim: reclaim::Reclaim,
+    demand: read_demand::ReadDemand,
     backpressure: backpressure::Backpressure,
     pacing: pacing::Pacing,
     trims: trimming::TrimQueue,
@@ -347,6 +351,7 @@ impl CommitMachine {
             index: SegmentIndex::default(),
             sealed: VecDeque::new(),
             reclaim: reclaim::Reclaim::default(),
+            demand: Default::default(),
             backpressure: backpressure::Backpressure::default(),
             pacing: pacing::Pacing::default(),
             trims: trimming::TrimQueue::default(),

@@ -225,6 +225,7 @@ impl CommitMachine {
             self.reclaim.retry_freeing();
         }
         self.restate_owed(wall_us, now_us);
+        self.follow_demand(wall_us, now_us);
         self.close_reopened();
         // Segments wait for the end of the round, so that one examination sees the trims of all logs.
         if !self.trim_logs(wall_us, now_us, STEP_ENTRIES.max(entries / 4)) {
@@ -318,6 +319,7 @@ impl CommitMachine {
         self.reclaim.leaving = None;
         self.forget_closed_in(segment);
         self.segments.remove(segment);
+        self.demand.forget(segment);
         self.stats.segments_freed += 1;
         self.reclaim.retry_freeing();
     }
@@ -493,6 +495,10 @@ impl CommitMachine {
         }
         if seen.is_needed {
             self.keep_segment(segment, &seen, wall_us);
+            // Readers do not wait for a segment that turns out not to be rewritten.
+            if !seen.is_trimming && !self.reclaim.rewriting.has_candidate(segment) {
+                self.demand.cancel(segment);
+            }
         } else if self.is_being_rewritten(segment) {
             // The end of the rewrite makes the segment due.
         } else if !seen.closed.is_empty() && !self.frees_older_than(segment) {

@@ -14,7 +14,7 @@ use crate::rewrite::SHORT_FRAME_BYTES;
 use crate::usage::LogUse;
 
 /// A segment is regrouped only if that reduces the bytes needed to read its logs separately by at least this factor.
-const LEAST_GAIN: u64 = 3;
+pub(super) const LEAST_GAIN: u64 = 3;
 
 /// Estimated bytes read from the device if each log of a segment is read separately, before and after regrouping.
 #[derive(Debug, Clone, Copy, Default)]
@@ -53,10 +53,11 @@ impl CommitMachine {
             && !self.segments.is_regrouped(segment)
     }
 
-    /// Whether a segment is old enough to regroup. Waiting avoids rewriting records that retention will remove soon. A
-    /// time far in the future comes from a wrong clock and also counts as due.
-    pub(super) fn is_regrouping_due(&self, newest_us: u64, wall_us: u64) -> bool {
-        let has_passed = |delay_us| wall_us.abs_diff(newest_us) >= delay_us;
+    /// Whether a segment is old enough to regroup, or its readers demand that. Waiting avoids rewriting records that
+    /// retention will remove soon. A time far in the future comes from a wrong clock and also counts as due.
+    pub(super) fn is_regrouping_due(&self, segment: u64, newest_us: u64, wall_us: u64) -> bool {
+        let has_passed =
+            |delay_us| wall_us.abs_diff(newest_us) >= delay_us || self.demand.contains(segment);
         !self.space.is_exhausted && self.reclaim.regroup_after_us.is_some_and(has_passed)
     }
 }

@@ -267,11 +267,11 @@ impl CommitMachine {
         self.config.segment_bytes.saturating_sub(kept)
     }
 
-    /// Whether the next group must skip to the next segment. A reserve segment, or the segment before one, is sealed as
-    /// soon as it holds a group and the next segment is ready.
+    /// Whether the next group must skip to the next segment. A reserve segment, the segment before one, or one that its
+    /// readers want regrouped, is sealed as soon as it holds a group and the next segment is ready.
     pub(super) fn must_seal_early(&self) -> bool {
         let (ordinal, position) = self.plan;
-        ordinal <= self.space.reserve_ordinal
+        (ordinal <= self.space.reserve_ordinal || ordinal == self.demand.seals_ordinal)
             && ordinal < self.last_ordinal()
             && position > SEGMENT_HEADER_BYTES
     }

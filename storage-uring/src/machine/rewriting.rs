@@ -115,6 +115,18 @@ impl Rewriting {
         self.in_progress.is_some()
     }
 
+    pub(super) fn is_paused(&self) -> bool {
+        self.paused_ticks > 0
+    }
+
+    /// Whether the segment is being rewritten, or waits for that.
+    pub(super) fn has_candidate(&self, segment: u64) -> bool {
+        let is_running = self
+            .in_progress
+            .is_some_and(|running| running.segment == segment);
+        is_running || self.waiting.contains_key(&segment)
+    }
+
     pub(super) fn on_time(&mut self, now_us: u64, is_tick: bool) {
         self.now_us = now_us;
         self.paused_ticks = self.paused_ticks.saturating_sub(is_tick.into());
@@ -272,6 +284,7 @@ impl CommitMachine {
     }
 
     fn end_rewriting(&mut self, segment: u64) -> Option<Candidate> {
+        self.demand.forget(segment);
         let in_progress = &mut self.reclaim.rewriting.in_progress;
         in_progress.take_if(|noted| noted.segment == segment)
     }
@@ -312,7 +325,7 @@ impl CommitMachine {
         self.reclaim.free_bytes.unwrap_or(u64::MAX) / 2
     }
 
-    fn is_short_of_space(&self) -> bool {
+    pub(super) fn is_short_of_space(&self) -> bool {
         self.reclaim.is_low_on_space || self.space.is_exhausted
     }
 
@@ -361,7 +374,7 @@ impl CommitMachine {
             max_bytes: found.file_bytes / of * kept,
             regroups,
             is_expiring: limited_bytes > kept_bytes / 2 && !found.has_deleted_log,
-            is_regrouping_due: self.is_regrouping_due(found.newest_time_us, wall_us),
+            is_regrouping_due: self.is_regrouping_due(segment, found.newest_time_us, wall_us),
             since_us: self.reclaim.rewriting.now_us,
         };
         // Do not regroup while freeing a deleted log's space: a regrouped file is larger, and may not fit the disk.
@@ -385,7 +398,12 @@ impl CommitMachine {
             // Commits would run ahead while candidates settle, and then be slowed all the more.
             let is_urgent = self.is_short_of_space()
                 || upkeep_weight(excess_bytes, self.config.segment_bytes) >= FOREGROUND_WEIGHT;
-            let Some(noted) = self.reclaim.rewriting.pop(excess_bytes > 0, is_urgent) else {
+            let rewriting = &mut self.reclaim.rewriting;
+            // Readers go first, unless space has to be freed at once.
+            let next = (self.demand.segments())
+                .filter(|_| !is_urgent)
+                .find_map(|segment| rewriting.remove(segment));
+            let Some(noted) = next.or_else(|| rewriting.pop(excess_bytes > 0, is_urgent)) else {
                 return;
             };
             // A due segment may no longer be needed at all. If it is, its examination makes it a candidate again.

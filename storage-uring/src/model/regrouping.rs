@@ -77,6 +77,33 @@ fn a_sealed_segment_is_regrouped_once_and_only_after_the_delay() {
     assert_eq!(regroup(&mut world, 2 * DELAY_US), 0, "a start knows them");
 }
 
+/// Tells the machine that the device has read all of a segment for readers that used `used_bytes`.
+fn read_segment(world: &mut World, segment: u64, used_bytes: u64) {
+    let bytes = world.sim.durable[&segment].len() as u64;
+    world.sim.machine.on_device_read((0, segment), bytes);
+    world.sim.machine.on_read_used((0, segment), used_bytes, 0);
+}
+
+#[test]
+fn a_young_segment_is_regrouped_only_if_its_readers_waste_the_disk() {
+    let mut world = interleaved(&mut Rng(94));
+    read_segment(&mut world, 1, 100);
+    assert!(!world.sim.machine.has_read_demand(), "it is off at first");
+    world.sim.machine.regroup_after(Some(DELAY_US));
+    read_segment(&mut world, 1, u32::MAX.into());
+    assert_eq!(regroup(&mut world, DELAY_US / 2), 0);
+
+    read_segment(&mut world, 1, 100);
+    let is_awaited = |world: &World, now_us| world.sim.machine.awaits_regrouping((0, 1), now_us);
+    assert!(is_awaited(&world, 0));
+    assert!(!is_awaited(&world, 6_000_000), "readers do not wait long");
+    assert_eq!(regroup(&mut world, DELAY_US / 2), 1);
+    assert!(!is_awaited(&world, 0));
+    read_segment(&mut world, 1, 100);
+    assert!(!world.sim.machine.has_read_demand(), "once is enough");
+    world.check(&recover(world.sim.durable.clone()));
+}
+
 #[test]
 fn a_full_disk_neither_regroups_nor_waits_for_it() {
     let mut world = interleaved(&mut Rng(91));

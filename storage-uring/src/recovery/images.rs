@@ -168,7 +168,7 @@ pub(crate) fn rewrite_image_for(
     }
     let totals = rewriter.into_totals();
     let found = read_back(*uuid, &job.plan, &mut window(&file), |_| {});
-    match found.is_some_and(|(_, found)| found == totals) {
+    match found.is_some_and(|found| found.totals == totals) {
         true => Ok((file, totals)),
         false => Err(RewriteFault::Source("the new file does not read back")),
     }

@@ -37,6 +37,8 @@ pub(super) struct FrameWriter {
     /// Header of the frame that is being filled.
     header: FrameHeader,
     first_log: LogId,
+    /// In a regrouped file, the bytes that are left of the run of one log's extents that is being packed.
+    run_bytes: usize,
     frame: Vec<u8>,
     output: Vec<u8>,
 }
@@ -52,6 +54,7 @@ impl FrameWriter {
             sorted: 0,
             header: first,
             first_log: LogId(0),
+            run_bytes: 0,
             frame: vec![0; FRAME_HEADER_BYTES],
             output: Vec::new(),
         }
@@ -95,7 +98,14 @@ impl FrameWriter {
             };
             self.sorted -= 1;
             written += next.bytes.len();
+            if self.run_bytes == 0 {
+                let sorted = self.waiting.range(..self.sorted);
+                let run =
+                    std::iter::once(&next).chain(sorted.take_while(|later| later.log == next.log));
+                self.run_bytes = run.map(|extent| extent.bytes.len()).sum();
+            }
             self.write(&next);
+            self.run_bytes -= next.bytes.len();
         }
         if written > 0 && self.sorted == 0 {
             self.discard_written();
@@ -114,7 +124,10 @@ impl FrameWriter {
 
     fn write(&mut self, extent: &Waiting) {
         let pieces = 1 + u32::from(extent.name_len > 0);
-        if self.is_full_for(extent.bytes.len() + pieces as usize * PIECE_HEADER_BYTES) {
+        if self.is_full_for(
+            extent.log,
+            extent.bytes.len() + pieces as usize * PIECE_HEADER_BYTES,
+        ) {
             self.end_frame(false);
         }
         let (name, bytes) = self.buffer[extent.bytes.clone()].split_at(extent.name_len as usize);
@@ -134,11 +147,13 @@ impl FrameWriter {
         self.header.records = self.header.records.saturating_add(extent.records);
     }
 
-    fn is_full_for(&self, bytes: usize) -> bool {
+    fn is_full_for(&self, log: LogId, bytes: usize) -> bool {
         let len = self.frame.len();
         let padded = len.next_multiple_of(ALIGN);
+        // The frame in which one log's run ends and the next begins is read for both, so it is kept to a block.
+        let is_near_other_log = self.run_bytes <= ALIGN || log != self.first_log;
         let ends_well = self.order == PieceOrder::ByLog
-            && padded >= SHORT_FRAME_BYTES
+            && (padded >= SHORT_FRAME_BYTES || is_near_other_log)
             && len + bytes > padded
             && padded - len <= padded / PADDING_PARTS;
         self.header.pieces > 0 && (ends_well || len + bytes > FRAME_BYTES)

@@ -4,9 +4,10 @@
 
 use std::ops::Range;
 
+use crate::format::extent::ExtentHeader;
 use crate::format::piece_order::{PieceKey, PieceOrder, WINDOW_BYTES};
 use crate::format::rewritten::{
-    FRAME_HEADER_BYTES, FrameHeader, first_log, piece_at, unverified_piece_at,
+    FRAME_HEADER_BYTES, FrameHeader, Piece, first_log, piece_at, unverified_piece_at,
 };
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::format::{ALIGN, DataUuid};
@@ -95,6 +96,26 @@ impl RewrittenMap {
         self.file_bytes
     }
 
+    pub(crate) fn is_regrouped(&self) -> bool {
+        self.table.order == PieceOrder::ByLog
+    }
+
+    /// How far beyond `position` the extents of `log` lay in the original segment that fit in about `file_bytes` here, but
+    /// at most `wanted`.
+    pub(crate) fn reach(&self, log: LogId, position: u64, wanted: u64, file_bytes: u64) -> u64 {
+        let mut reach = self.end.saturating_sub(position).min(wanted);
+        while reach > 0 && self.bytes_between(log, position, reach) > file_bytes {
+            reach /= 2;
+        }
+        reach
+    }
+
+    /// The length of the [`Self::file_ranges`].
+    pub(crate) fn bytes_between(&self, log: LogId, position: u64, len: u64) -> u64 {
+        let ranges = self.file_ranges(log, position, len);
+        ranges.map(|range| range.end - range.start).sum()
+    }
+
     /// The ranges of the rewritten file, in order, that hold the extents of `log` that lay in `position..position +
     /// len` of the original segment.
     pub(crate) fn file_ranges(
@@ -153,41 +174,67 @@ impl RewrittenMap {
 
     /// Copies the extents in the frames of `bytes` to their places in `out`, which begins at `position`.
     pub(crate) fn gather_into(&self, bytes: &[u8], position: u64, out: &mut [u8]) {
-        let mut at = 0;
-        while at < bytes.len() {
-            let Ok(header) = FrameHeader::decode(&self.uuid, &bytes[at..]) else {
-                at += ALIGN;
-                continue;
-            };
-            let used = (at + header.used_len as usize).min(bytes.len());
-            if header.seq == self.seq {
-                self.gather_frame(&bytes[at..used], header.pieces, position, out);
-            }
-            at += header.total_len() as usize;
-        }
-    }
-
-    fn gather_frame(&self, used: &[u8], pieces: u32, position: u64, out: &mut [u8]) {
-        let mut next = FRAME_HEADER_BYTES;
         let end = position.saturating_add(out.len() as u64);
-        for _ in 0..pieces {
-            let at = next;
-            let Some((piece, after)) = unverified_piece_at(used, at) else {
-                return;
-            };
-            next = after;
+        let span = |piece: &Piece<'_>| {
             let start = u64::from(piece.position);
-            let stop = start + piece.bytes.len() as u64;
-            if piece.position == 0 || stop <= position || start >= end {
-                continue;
-            }
-            // Verify the checksums of the wanted pieces only: a read skips dozens of pieces for each one that it needs.
-            if piece_at(&self.uuid, self.seq, used, at).is_none() {
-                return;
-            }
+            start..start + piece.bytes.len() as u64
+        };
+        let overlaps = |piece: &Piece<'_>| span(piece).end > position && span(piece).start < end;
+        self.visit_pieces(bytes, overlaps, |piece| {
+            let Range { start, end: stop } = span(&piece);
             let (from, to) = (start.max(position), stop.min(end));
             let source = &piece.bytes[(from - start) as usize..(to - start) as usize];
             out[(from - position) as usize..(to - position) as usize].copy_from_slice(source);
+        });
+    }
+
+    /// Calls `visit` for each extent in the frames of `bytes` that claims to be of `log`, and began at one of `positions`.
+    pub(crate) fn visit_extents<'a>(
+        &self,
+        bytes: &'a [u8],
+        log: LogId,
+        positions: &Range<u64>,
+        visit: impl FnMut(Piece<'a>),
+    ) {
+        let is_wanted = |piece: &Piece<'_>| {
+            positions.contains(&piece.position.into())
+                && ExtentHeader::unverified_log(piece.bytes) == Some(log)
+        };
+        self.visit_pieces(bytes, is_wanted, visit);
+    }
+
+    /// Passes over what is not a frame of this segment, and over the rest of a frame once a wanted piece is damaged.
+    fn visit_pieces<'a>(
+        &self,
+        bytes: &'a [u8],
+        is_wanted: impl Fn(&Piece<'_>) -> bool,
+        mut visit: impl FnMut(Piece<'a>),
+    ) {
+        let mut frame_at = 0;
+        while frame_at < bytes.len() {
+            let Ok(header) = FrameHeader::decode(&self.uuid, &bytes[frame_at..]) else {
+                frame_at += ALIGN;
+                continue;
+            };
+            let used = &bytes[frame_at..bytes.len().min(frame_at + header.used_len as usize)];
+            frame_at += header.total_len() as usize;
+            if header.seq != self.seq {
+                continue;
+            }
+            let mut at = FRAME_HEADER_BYTES;
+            for _ in 0..header.pieces {
+                let Some((piece, next)) = unverified_piece_at(used, at) else {
+                    break;
+                };
+                // Verify the checksums of the wanted pieces only: a read may skip dozens for each one that it needs.
+                if piece.position != 0 && is_wanted(&piece) {
+                    if piece_at(&self.uuid, self.seq, used, at).is_none() {
+                        break;
+                    }
+                    visit(piece);
+                }
+                at = next;
+            }
         }
     }
 }

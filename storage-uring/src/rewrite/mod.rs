@@ -17,6 +17,6 @@ pub(crate) use job::{Patches, RewriteJob};
 pub use map::RewrittenMap;
 pub(crate) use map::{FrameStart, FrameTable};
 pub use plan::{LogNeed, RewritePlan};
-pub(crate) use read_back::read_back;
+pub(crate) use read_back::{Verified, Verifier, read_back};
 pub use rewriter::{Kept, RewriteFault, RewriteTotals};
 pub(crate) use rewriter::{Rewriter, STEP_BYTES};

@@ -311,10 +311,11 @@ impl Rewriter {
         }
         // A log's first kept extent must come with its name, so that the segment can be read on its own.
         let first = self.named.insert(extent.log);
-        let name = self
-            .names
-            .remove(&extent.log)
-            .filter(|_| first && !is_named);
+        let name = if first && !is_named {
+            self.names.remove(&extent.log)
+        } else {
+            None
+        };
         let (name, piece) = (name.unwrap_or_default(), Piece { position, bytes });
         self.frames
             .push(extent.log, extent.record_count, &name, piece);

@@ -45,7 +45,8 @@ const QUEUE: usize = 256;
 
 pub(crate) enum Notice {
     Sealed(u64, Box<SegmentIndex>),
-    Rewritten(u64),
+    /// With the new file's index, and the stamp that it had then.
+    Rewritten(u64, Option<Box<(SegmentIndex, Stamp)>>),
     Freed(u64),
     /// A read of a segment failed, so it may be damaged. Holds its core directory's number and its sequence.
     Suspect(u16, u64),
@@ -123,10 +124,10 @@ impl Scrubber {
         }
     }
 
-    pub(crate) fn on_pool_event(&self, event: &PoolEvent) {
+    pub(crate) fn on_pool_event(&self, event: &mut PoolEvent) {
         self.notify(match event {
             PoolEvent::Freed { seq } => Notice::Freed(*seq),
-            PoolEvent::Rewritten(it) => Notice::Rewritten(it.seq),
+            PoolEvent::Rewritten(new) => Notice::Rewritten(new.seq, new.index.take()),
             PoolEvent::NotRewritten {
                 seq,
                 fault: Some(RewriteFault::Source(_)),
@@ -248,7 +249,12 @@ impl ScrubWorker {
                 let is_stored = stamp.is_ok_and(|stamp| self.store(seq, &index, stamp));
                 self.schedule(seq, index.end, SOON, is_stored);
             }
-            Ok(Notice::Rewritten(seq)) => self.index_again(seq),
+            Ok(Notice::Rewritten(seq, Some(new))) if self.is_sound(seq) => {
+                let (index, stamp) = *new;
+                let is_stored = self.store(seq, &index, stamp);
+                self.schedule(seq, index.end, SOON, is_stored);
+            }
+            Ok(Notice::Rewritten(seq, _)) => self.index_again(seq),
             Ok(Notice::Freed(seq)) => self.forget(seq),
             Ok(Notice::Suspect(core, seq)) => {
                 file::revoke(&self.data_dir.layout, core, seq);
@@ -277,6 +283,13 @@ impl ScrubWorker {
             Err(RecvTimeoutError::Timeout) => return false,
         }
         !self.stopped
+    }
+
+    /// Whether the segment is sealed, and neither damaged nor suspected of it. A suspicion also removes its index.
+    fn is_sound(&self, seq: u64) -> bool {
+        self.segments
+            .get(&seq)
+            .is_some_and(|entry| entry.is_indexed)
     }
 
     fn index_again(&mut self, seq: u64) {

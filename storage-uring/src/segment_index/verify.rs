@@ -29,13 +29,7 @@ pub(crate) fn verify(
     window: &mut Window,
     mut goes_on: impl FnMut(u64) -> bool,
 ) -> Result<SegmentIndex, Unverified> {
-    let mut pass = Verifier {
-        uuid,
-        last: Place::new(core, seq, 0),
-        last_key: PieceKey::default(),
-        index: SegmentIndex::default(),
-        open: HashMap::new(),
-    };
+    let mut pass = Indexer::new(uuid, core, seq);
     let first = window.get(SEGMENT_HEADER_BYTES, GROUP_HEADER_BYTES);
     let (group, frame) = (
         GroupHeader::decode(uuid, first),
@@ -53,14 +47,12 @@ pub(crate) fn verify(
             return Err(Unverified::Interrupted);
         }
     }
-    if pass.index.frames.order == PieceOrder::ByLog {
-        pass.index.sort_by_position();
-    }
-    Ok(pass.index)
+    Ok(pass.finish())
 }
 
-struct Verifier<'a> {
-    uuid: &'a DataUuid,
+/// Verifies the extents of a segment in the order of its file, and builds their index.
+pub(crate) struct Indexer {
+    uuid: DataUuid,
     /// Location of the extent that was indexed most recently.
     last: Place,
     last_key: PieceKey,
@@ -68,7 +60,24 @@ struct Verifier<'a> {
     open: HashMap<LogId, OpenSpan>,
 }
 
-impl Verifier<'_> {
+impl Indexer {
+    pub(crate) fn new(uuid: &DataUuid, core: u16, seq: u64) -> Self {
+        Self {
+            uuid: *uuid,
+            last: Place::new(core, seq, 0),
+            last_key: PieceKey::default(),
+            index: SegmentIndex::default(),
+            open: HashMap::new(),
+        }
+    }
+
+    pub(crate) fn finish(mut self) -> SegmentIndex {
+        if self.index.frames.order == PieceOrder::ByLog {
+            self.index.sort_by_position();
+        }
+        self.index
+    }
+
     fn take_group(
         &mut self,
         first: &GroupHeader,
@@ -76,7 +85,7 @@ impl Verifier<'_> {
         position: u64,
     ) -> Option<()> {
         let header =
-            GroupHeader::decode(self.uuid, window.get(position, GROUP_HEADER_BYTES)).ok()?;
+            GroupHeader::decode(&self.uuid, window.get(position, GROUP_HEADER_BYTES)).ok()?;
         let bytes = window.get(position, header.used_len as usize);
         let fits = (header.core, header.segment) == (self.last.core, self.last.segment)
             && header.boot_epoch == first.boot_epoch
@@ -87,7 +96,9 @@ impl Verifier<'_> {
         self.index.add_group(position, &header, bytes);
         let mut at = GROUP_HEADER_BYTES;
         for _ in 0..header.extents {
-            at += self.take_extent((position + at as u64) as u32, &bytes[at..])?;
+            at += self
+                .take_extent((position + at as u64) as u32, &bytes[at..])?
+                .total_len();
         }
         Some(())
     }
@@ -99,34 +110,51 @@ impl Verifier<'_> {
         position: u64,
     ) -> Option<()> {
         let header =
-            FrameHeader::decode(self.uuid, window.get(position, FRAME_HEADER_BYTES)).ok()?;
+            FrameHeader::decode(&self.uuid, window.get(position, FRAME_HEADER_BYTES)).ok()?;
         let bytes = window.get(position, header.used_len as usize);
+        if (header.boot_epoch, header.whole) != (first.boot_epoch, first.whole) {
+            return None;
+        }
+        self.add_frame(&header, bytes, |_| true)
+    }
+
+    /// Takes the next frame of a rewritten file, given as its used bytes. `None` if it is invalid, or `accepts` refuses one
+    /// of its extents.
+    pub(crate) fn add_frame(
+        &mut self,
+        header: &FrameHeader,
+        bytes: &[u8],
+        mut accepts: impl FnMut(&ExtentHeader) -> bool,
+    ) -> Option<()> {
+        let position = SEGMENT_HEADER_BYTES + self.index.bytes;
         let fits = (header.core, header.seq) == (self.last.core, self.last.segment)
-            && (header.boot_epoch, header.whole) == (first.boot_epoch, first.whole)
             && u64::from(header.index) == self.index.groups;
         if !fits || !header.body_matches(bytes) {
             return None;
         }
         self.index.count(bytes, header.records, header.total_len());
-        self.index.frames.add(&header, bytes, position);
+        self.index.frames.add(header, bytes, position);
         if header.is_last {
             self.index.end = header.whole.end;
         }
         let mut at = FRAME_HEADER_BYTES;
         for _ in 0..header.pieces {
             let piece;
-            (piece, at) = piece_at(self.uuid, header.seq, bytes, at)?;
+            (piece, at) = piece_at(&self.uuid, header.seq, bytes, at)?;
             if piece.position == 0 {
                 self.index.add_piece(0, piece.bytes);
-            } else if self.take_extent(piece.position, piece.bytes)? != piece.bytes.len() {
+                continue;
+            }
+            let extent = self.take_extent(piece.position, piece.bytes)?;
+            if extent.total_len() != piece.bytes.len() || !accepts(&extent) {
                 return None;
             }
         }
         Some(())
     }
 
-    /// Indexes the extent at the start of `bytes` and returns its length; `None` if it is malformed or out of order.
-    fn take_extent(&mut self, position: u32, bytes: &[u8]) -> Option<usize> {
+    /// Indexes the extent at the start of `bytes` and returns its header; `None` if it is malformed or out of order.
+    fn take_extent(&mut self, position: u32, bytes: &[u8]) -> Option<ExtentHeader> {
         let extent = ExtentHeader::decode(bytes).ok()?;
         let bytes = bytes.get(..extent.total_len())?;
         let is_readable = extent.kind == ExtentKind::Records || records_are_good(bytes, &extent);
@@ -137,6 +165,6 @@ impl Verifier<'_> {
         (self.last.position, self.last_key) = (position, key);
         let open = self.open.entry(extent.log).or_default();
         self.index.add_extent(open, &extent, self.last, bytes);
-        Some(bytes.len())
+        Some(extent)
     }
 }

@@ -16,6 +16,8 @@ use crate::error::StorageError;
 use crate::faults::FaultPlan;
 use crate::format::reuse::Fingerprints;
 use crate::rewrite::{RewriteFault, RewriteJob, RewritePlan, RewriteTotals, RewrittenMap};
+use crate::segment_index::SegmentIndex;
+use crate::segment_index::file::Stamp;
 use crate::stats::Shortage;
 
 /// Configuration of the segment thread.
@@ -105,6 +107,8 @@ pub struct RewrittenSegment {
     pub map: RewrittenMap,
     /// The size of the new file, and how many bytes and extents of each log it holds.
     pub totals: RewriteTotals,
+    /// For the scrub thread to store, which would otherwise read the whole file for it.
+    pub(crate) index: Option<Box<(SegmentIndex, Stamp)>>,
 }
 
 /// Counters and flags that the segment thread and its core share.
@@ -135,6 +139,8 @@ pub struct PoolGauges {
     pub durable_segment: AtomicU64,
     /// Whether the core cannot write its next commit group until it gets a new segment.
     pub is_waited_for: AtomicBool,
+    /// Whether readers wait for a segment to be regrouped.
+    pub(crate) has_read_demand: AtomicBool,
     /// Whether the core needs a reserve segment.
     pub(crate) needs_reserve: AtomicBool,
     /// How many segments the core has received. `needs_reserve` is stale until that equals `segments_made`.

@@ -1,4 +1,5 @@
-//! Rewriting a segment: the new file is written beside the old one, synced, read back, and renamed over it.
+//! Rewriting a segment: the new file is written beside the old one, synced, read back, and renamed over it. A file
+//! for which readers wait is verified as it is written instead, which saves them a third of the device's reads.
 //!
 //! The segment thread works in steps, and between them serves the core's requests for new segments and for freeing old
 //! ones. It takes the share of the disk that its debt gives it (`disk_share`).
@@ -15,16 +16,17 @@ use super::files::write_aligned;
 use super::recycling::OldFile;
 use super::{PoolEvent, RewrittenSegment, TICK, Worker};
 use crate::atomic_file::lacks_space;
-use crate::disk_share::{DiskShare, MAX_WEIGHT};
+use crate::disk_share::{DiskShare, FOREGROUND_WEIGHT, MAX_WEIGHT};
 use crate::error::StorageError;
 use crate::faults::FaultOp;
 use crate::format::segment::SEGMENT_HEADER_BYTES;
 use crate::own_blocks::own_bytes;
 use crate::recovery::{FileSource, Window};
 use crate::rewrite::{
-    RewriteFault, RewriteJob, RewritePlan, RewriteTotals, Rewriter, RewrittenMap, STEP_BYTES,
+    RewriteFault, RewriteJob, RewritePlan, RewriteTotals, Rewriter, STEP_BYTES, Verified, Verifier,
     read_back,
 };
+use crate::segment_index::file::Stamp;
 
 /// Free space that a rewrite must leave. It may use the reserve, because it frees more than it takes, but must not
 /// fill the file system.
@@ -207,10 +209,22 @@ impl Worker {
         let file = self.open(new, !new.exists(), false)?;
         let commits = self.meter.recent(Instant::now(), &self.gauges);
         let transfer_bytes = commits.transfer_bytes();
-        let written = self.write_rewritten(job, old, &file, spare_bytes, transfer_bytes)?;
+        let is_awaited = !plan.frees_space() && self.gauges.has_read_demand.load(Ordering::Relaxed);
+        let mut verifier = is_awaited.then(|| Verifier::new(self.config.data_dir.meta.uuid, plan));
+        let verify = |bytes: &[u8]| {
+            verifier
+                .as_mut()
+                .map_or(Some(()), |verifier| verifier.take(bytes))
+        };
+        let written = self.write_rewritten(job, old, &file, spare_bytes, transfer_bytes, verify)?;
         self.check_fault(FaultOp::SyncRewritten)?;
         file.sync_all()?;
-        let (map, totals) = self.read_back(plan, new, transfer_bytes)?;
+        let Verified { map, totals, index } = match verifier {
+            Some(verifier) => verifier
+                .finish(file.metadata()?.len())
+                .ok_or_else(not_the_same)?,
+            None => self.read_back(plan, new, transfer_bytes)?,
+        };
         if totals != written {
             return Err(not_the_same());
         }
@@ -224,7 +238,9 @@ impl Worker {
             link,
             due: None,
         });
+        let stamp = Stamp::of(&self.config.data_dir.layout, self.config.core, plan.segment);
         Ok(RewrittenSegment {
+            index: stamp.ok().map(|stamp| Box::new((index, stamp))),
             seq: plan.segment,
             file,
             map,
@@ -253,6 +269,7 @@ impl Worker {
         file: &File,
         spare_bytes: u64,
         transfer_bytes: usize,
+        mut verify: impl FnMut(&[u8]) -> Option<()>,
     ) -> Result<RewriteTotals, Fault> {
         let plan = &job.plan;
         let uuid = self.config.data_dir.meta.uuid;
@@ -260,7 +277,9 @@ impl Worker {
         let rewriter = Rewriter::new(uuid, self.config.core, job.clone(), &mut source);
         opened(&mut source, old)?;
         let mut rewriter = rewriter?;
-        write_aligned(file, 0, &rewriter.first_block())?;
+        let first_block = rewriter.first_block();
+        verify(&first_block).ok_or_else(not_the_same)?;
+        write_aligned(file, 0, &first_block)?;
         let mut position = SEGMENT_HEADER_BYTES;
         // When `notify_no_space` last checked the free space. Starts as `None`, so that a core that waits for a segment
         // can get `NoSpace` right after the first step.
@@ -278,6 +297,7 @@ impl Worker {
             if !frames.is_empty() && position + frames.len() as u64 > spare_bytes {
                 self.check_room(plan, frames.len() as u64)?;
             }
+            verify(&frames).ok_or_else(not_the_same)?;
             for transfer in frames.chunks(transfer_bytes) {
                 write_aligned(file, position, transfer)?;
                 position += transfer.len() as u64;
@@ -296,7 +316,15 @@ impl Worker {
     fn end_rewrite_step(&mut self, share: &mut DiskShare, plan: &RewritePlan, bytes: u64) {
         let is_urgent = self.gauges.no_space.load(Ordering::Relaxed)
             || plan.frees_space() && self.gauges.low_space.load(Ordering::Relaxed);
-        self.end_step(share, bytes, if is_urgent { MAX_WEIGHT } else { 1 });
+        let least_weight = if is_urgent {
+            MAX_WEIGHT
+        } else if self.gauges.has_read_demand.load(Ordering::Relaxed) {
+            // This rewrite, or one that waits behind it, takes the place of the readers' own reads.
+            FOREGROUND_WEIGHT
+        } else {
+            1
+        };
+        self.end_step(share, bytes, least_weight);
         if self.is_waited_for() && !self.stopped {
             self.add_spare();
             self.serve();
@@ -323,7 +351,7 @@ impl Worker {
         plan: &RewritePlan,
         new: &Path,
         transfer_bytes: usize,
-    ) -> Result<(RewrittenMap, RewriteTotals), Fault> {
+    ) -> Result<Verified, Fault> {
         let mut window = open_window(new, transfer_bytes)?;
         let mut share = self.begin_job();
         let found = read_back(self.config.data_dir.meta.uuid, plan, &mut window, |bytes| {

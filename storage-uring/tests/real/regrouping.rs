@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::common::{config, disk_dir, name, on_core, outcomes, payload, read_all, until};
 use crate::loop_fs::{Kind, LoopFs};
@@ -17,6 +17,10 @@ const FILLER: u32 = SHARDS;
 
 /// Writes `count` rounds of one small record for each shard and one record of `filler_bytes` for `FILLER`.
 async fn rounds(storage: &Storage, count: u64, filler_bytes: usize) {
+    rounds_at(storage, count, filler_bytes, 1_000).await;
+}
+
+async fn rounds_at(storage: &Storage, count: u64, filler_bytes: usize, time_us: u64) {
     let filler = vec![7; filler_bytes];
     for _ in 0..count {
         for shard in 0..=SHARDS {
@@ -25,7 +29,7 @@ async fn rounds(storage: &Storage, count: u64, filler_bytes: usize) {
             let record = if shard == FILLER { &filler } else { &small };
             let records = [&record[..]].into_iter();
             storage
-                .append(Append::new(log, 1, 1_000, records, 0))
+                .append(Append::new(log, 1, time_us, records, 0))
                 .expect("appends");
         }
         outcomes(storage, SHARDS as usize + 1).await;
@@ -93,6 +97,37 @@ fn a_long_segment_is_read_whole_after_regrouping_a_start_and_shrinking() {
         assert!(read_all(&storage, log).await == expected);
         storage.close().await.expect("closes");
     });
+}
+
+#[test]
+fn a_young_segment_is_regrouped_for_its_readers_and_then_costs_them_little() {
+    const ROUNDS: u64 = 1200;
+    let dir = disk_dir();
+    let settings = StorageConfig {
+        segment_bytes: 32 << 20,
+        recent_bytes: 0,
+        ..config(dir.path())
+    };
+    on_core(settings.clone(), async move |storage| {
+        storage.regroup_after(Some(Duration::from_hours(1)));
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        let now_us = now.expect("a time").as_micros() as u64;
+        rounds_at(&storage, ROUNDS, 12_000, now_us).await;
+        let machine = || storage.stats().machine;
+        assert_eq!(machine().segments_demanded, 0);
+
+        assert_whole(&storage, ROUNDS).await;
+        assert_eq!(machine().segments_demanded, 1);
+        until("it is regrouped", || machine().segments_rewritten == 1).await;
+        assert_whole(&storage, ROUNDS).await;
+        let before = storage.stats().reads;
+        let log = storage.open_log(&name(3)).expect("opens");
+        read_all(&storage, log).await;
+        let reads = storage.stats().reads - before;
+        assert!(reads < ROUNDS / 50, "{reads} reads");
+        storage.close().await.expect("closes");
+    });
+    assert_opens_whole(settings, ROUNDS);
 }
 
 #[test]
