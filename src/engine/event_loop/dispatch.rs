@@ -32,6 +32,10 @@ impl<H: Host> EventLoop<H> {
                 self.serve_now(ticket, request);
             } else if let Some((ticket, request)) = self.cx.poll_request() {
                 self.serve(ticket, request);
+                while let Some((ticket, request)) = self.cx.poll_cache_request() {
+                    self.serve_released();
+                    self.serve(ticket, request);
+                }
             } else if let Some((work, outcome)) = self.forwards.poll_outcome() {
                 self.clients.handle_outcome(&mut self.cx, work, outcome);
             } else if let Some(log) = self.leader.poll_readable() {
@@ -124,9 +128,16 @@ impl<H: Host> EventLoop<H> {
         self.clients.send_answers(&mut self.cx);
         while let Some((conn, stream)) = self.clients.poll_deferred(&mut self.cx) {
             self.on_readable(conn, stream);
-            self.dispatch();
+            self.dispatch_unless_gathering();
         }
         self.dispatch();
+    }
+
+    /// For a loop that reads streams, and dispatches at its end.
+    pub(super) fn dispatch_unless_gathering(&mut self) {
+        if !self.cx.is_gathering() {
+            self.dispatch();
+        }
     }
 
     /// Call after the flush. True if there is work for the next turn.

@@ -68,12 +68,13 @@ impl<H: Host> EventLoop<H> {
         let has_more = self.cx.pump.poll_io(self.cx.now);
         while let Some(event) = self.cx.pump.next_event() {
             self.on_pump_event(event);
-            self.dispatch();
+            self.dispatch_unless_gathering();
         }
         for (conn, stream) in std::mem::take(&mut self.cx.read_again) {
             self.on_readable(conn, stream);
-            self.dispatch();
+            self.dispatch_unless_gathering();
         }
+        self.dispatch();
         self.send_runs();
         has_more
     }

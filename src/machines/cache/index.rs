@@ -37,8 +37,8 @@ pub enum Staged {
 /// The result of `LogIndex::serve`: the answer to a cache request, or a record to append first.
 #[derive(Debug)]
 pub enum Served {
-    /// What a get found.
-    Found(Lookup),
+    /// What a get found, and unless that is a miss, the value's version and the offset of its put.
+    Found(Lookup, Option<(u64, u64)>),
     Sum(Option<i64>),
     /// A delete of a missing key, which writes nothing.
     Absent,
@@ -190,7 +190,8 @@ impl LogIndex {
                 Ok(Served::Watch(WatchOpened { end, snapshot }))
             }
             (Self::Values(index), Operation::Get | Operation::GetVersioned) => {
-                Ok(Served::Found(index.get(key, now_ms)))
+                let (found, put) = index.find(key, now_ms);
+                Ok(Served::Found(found, put))
             }
             (Self::Counters(index), Operation::CounterGet) => Ok(Served::Sum(index.get(key))),
             (Self::Values(index), Operation::Delete | Operation::DeleteIf { .. }) => Ok(index

@@ -278,11 +278,6 @@ impl CacheIndex {
         (!entry.is_expired(self.own_time(now_ms))).then_some(entry.version)
     }
 
-    /// One past the record that holds the key's value.
-    pub fn end_of(&self, key: &str) -> Option<u64> {
-        self.entries.get(key).map(|entry| entry.offset + 1)
-    }
-
     /// The versions and offsets of the unexpired entries that match `filter`, oldest first; `None` if there are more
     /// than `most`. For a prefix it looks at every key.
     pub(super) fn snapshot(
@@ -363,17 +358,23 @@ impl CacheIndex {
 
     /// Looks up the key's durable value. An expired entry is a miss.
     pub fn get(&self, key: &str, now_ms: u64) -> Lookup {
-        match self.entries.get(key) {
-            Some(entry) if !entry.is_expired(self.own_time(now_ms)) => {
-                match self.values.get(&entry.offset) {
-                    Some(value) => Lookup::Value(value.clone()),
-                    None => Lookup::InLog {
-                        offset: entry.offset,
-                    },
-                }
-            }
-            Some(_) | None => Lookup::Miss,
-        }
+        self.find(key, now_ms).0
+    }
+
+    /// [`Self::get`], with the value's version and the offset of its put unless that is a miss.
+    pub(super) fn find(&self, key: &str, now_ms: u64) -> (Lookup, Option<Held>) {
+        let entry = self.entries.get(key);
+        let Some(entry) = entry.filter(|entry| !entry.is_expired(self.own_time(now_ms))) else {
+            return (Lookup::Miss, None);
+        };
+        let offset = entry.offset;
+        let value = self.values.get(&offset);
+        let lookup = value.map_or(Lookup::InLog { offset }, |value| {
+            // The answer is encoded after a few more requests have been served.
+            value.iter().step_by(64).take(4).for_each(crate::prefetch);
+            Lookup::Value(value.clone())
+        });
+        (lookup, Some((entry.version, offset)))
     }
 
     /// The key's value, expired or not, if that value is in memory. In a cursor log it includes all updates.
@@ -680,11 +681,9 @@ impl CacheIndex {
 
     fn unstage(&mut self, key: &Arc<str>) {
         self.staged_writes -= 1;
-        if let Some(count) = self.staged.get_mut(key) {
-            *count -= 1;
-            if *count == 0 {
-                self.staged.remove(key);
-            }
+        // A key mostly has one write in flight, which then takes a single look-up.
+        if let Some((key, count @ 2..)) = self.staged.remove_entry(key) {
+            self.staged.insert(key, count - 1);
         }
     }
 

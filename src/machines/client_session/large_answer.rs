@@ -6,20 +6,22 @@ use std::collections::VecDeque;
 
 use base64::Engine;
 use bytes::{Buf, Bytes};
+use memchr::memmem::Finder;
 
 use felix_uring_protocol::limits::MAX_CLIENT_FRAME_BYTES;
 use felix_uring_protocol::wire::client::{Answer, Blob, EncodeError, HEADER_BYTES, blob};
 
 /// The bytes encoded in one step. A multiple of three, so that base64 pads only the last step of a value.
 const STEP_BYTES: usize = 96 << 10;
+/// With more stored data than this, encoding it apart is faster than serde, also in a single step.
+const SMALL_BYTES: usize = 4 << 10;
 
 #[derive(Debug)]
 pub struct LargeAnswer {
-    frame: String,
-    header: [u8; HEADER_BYTES],
+    frame: Vec<u8>,
     /// The part of the JSON (encoded with empty values) not yet copied to `frame`. `field` precedes each value in it.
     rest: Bytes,
-    field: &'static [u8],
+    field: Finder<'static>,
     values: VecDeque<Bytes>,
     is_in_value: bool,
 }
@@ -44,14 +46,15 @@ fn values_of(answer: &mut Answer) -> (&'static [u8], Vec<&mut Blob>) {
 }
 
 impl LargeAnswer {
-    /// Moves the values out of `answer` to encode them in steps; `None` if one step would hold them all.
+    /// Whether a value of so many bytes takes several steps.
+    pub fn takes_steps(bytes: usize) -> bool {
+        bytes > STEP_BYTES
+    }
+
+    /// Moves the values out of `answer` to encode them in steps; `None` if they are too small for that to pay.
     pub fn take_from(answer: &mut Answer) -> Option<Result<Self, EncodeError>> {
-        if matches!(answer, Answer::CacheValue(it) if it.value.as_ref().is_none_or(|it| it.0.len() <= STEP_BYTES))
-        {
-            return None;
-        }
         let (field, values) = values_of(answer);
-        if values.iter().map(|it| it.0.len()).sum::<usize>() <= STEP_BYTES {
+        if values.iter().map(|it| it.0.len()).sum::<usize>() <= SMALL_BYTES {
             return None;
         }
         let values = values.into_iter().map(|it| std::mem::take(it).0).collect();
@@ -91,13 +94,12 @@ impl LargeAnswer {
             return Err(EncodeError::BodyTooLarge { len });
         }
         header[HEADER_BYTES - 4..].copy_from_slice(&(len as u32).to_be_bytes());
-        let mut frame = String::with_capacity(HEADER_BYTES + len);
-        frame.extend([' '; HEADER_BYTES]);
+        let mut frame = Vec::with_capacity(HEADER_BYTES + len);
+        frame.extend(header);
         Ok(Self {
             frame,
-            header,
             rest,
-            field,
+            field: Finder::new(field),
             values,
             is_in_value: false,
         })
@@ -108,16 +110,17 @@ impl LargeAnswer {
         let until = self.frame.len() + STEP_BYTES;
         while let Some(mut value) = self.values.pop_front() {
             if !self.is_in_value {
-                let at = self
-                    .rest
-                    .windows(self.field.len())
-                    .position(|it| it == self.field);
-                self.copy_text(at.map_or(0, |at| at + self.field.len()));
+                let at = self.field.find(&self.rest);
+                self.copy_text(at.map_or(0, |at| at + self.field.needle().len()));
             }
-            blob::standard()
-                .encode_string(value.split_to(value.len().min(STEP_BYTES)), &mut self.frame);
-            self.is_in_value = !value.is_empty();
+            let bytes = value.len().min(STEP_BYTES);
+            let at = self.frame.len();
+            self.frame.resize(at + bytes.div_ceil(3) * 4, 0);
+            let encoded = blob::standard().encode_slice(&value[..bytes], &mut self.frame[at..]);
+            encoded.expect("base64 takes four bytes for three");
+            self.is_in_value = bytes < value.len();
             if self.is_in_value {
+                value.advance(bytes);
                 self.values.push_front(value);
             }
             if self.frame.len() >= until {
@@ -125,14 +128,12 @@ impl LargeAnswer {
             }
         }
         self.copy_text(self.rest.len());
-        let mut frame = std::mem::take(&mut self.frame).into_bytes();
-        frame[..HEADER_BYTES].copy_from_slice(&self.header);
-        Some(frame.into())
+        Some(std::mem::take(&mut self.frame).into())
     }
 
     fn copy_text(&mut self, bytes: usize) {
-        self.frame
-            .push_str(&String::from_utf8_lossy(&self.rest.split_to(bytes)));
+        self.frame.extend_from_slice(&self.rest[..bytes]);
+        self.rest.advance(bytes);
     }
 }
 

@@ -154,7 +154,7 @@ pub(super) fn record(host: &SimHost, decision: Decision<'_>) {
         } => {
             let (at, name) = (key_of(shard, sim_log(log)), key.to_owned());
             let served = match served {
-                Served::Found(found) => Ok(found.clone()),
+                Served::Found(found, _) => Ok(found.clone()),
                 Served::Sum(sum) => Err(*sum),
                 Served::Absent | Served::Write(_) | Served::Unmet(_) | Served::Watch(_) => return,
             };

@@ -155,13 +155,12 @@ impl Caches {
             Failure::check_room(values.value_bytes(&request.key), room)?;
         }
         let is_versioned = request.is_versioned();
-        let values = cache.index.values().filter(|_| is_versioned);
         let done = Done {
             ticket,
             log,
             end: cache.index.next_offset(),
             is_write: false,
-            version: values.map(|index| index.version(&request.key, now_ms)),
+            version: is_versioned.then_some(None),
         };
         let served = cache.index.serve(&request, now_ms, is_full)?;
         cx.host.observe(Decision::CacheServed {
@@ -172,15 +171,19 @@ impl Caches {
             now_ms,
         });
         match served {
-            Served::Found(Lookup::Miss) => self.answer(cx, done, CacheReply::Value(None)),
-            Served::Found(found) => {
+            Served::Found(found, Some((version, offset))) => {
                 // A value is safe to show once its own put is committed, whatever follows in the log. A miss waits
                 // for the whole log, because the index does not keep the offset of a delete.
-                let put_end = cache.index.values().and_then(|it| it.end_of(&request.key));
-                let end = put_end.unwrap_or(done.end);
-                self.answer_lookup(cx, Done { end, ..done }, &request.key, found)
+                let done = Done {
+                    end: offset + 1,
+                    version: is_versioned.then_some(Some(version)),
+                    ..done
+                };
+                self.answer_lookup(cx, done, &request.key, found)
             }
-            Served::Absent => self.answer(cx, done, CacheReply::Value(None)),
+            Served::Found(_, None) | Served::Absent => {
+                self.answer(cx, done, CacheReply::Value(None))
+            }
             Served::Sum(sum) => self.answer(cx, done, CacheReply::Sum(sum)),
             Served::Write(staged) => {
                 self.write(cx, log, generation, staged, Some((ticket, is_versioned)))

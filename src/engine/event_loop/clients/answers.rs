@@ -7,14 +7,16 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use felix_uring_machines::client_session::{LargeAnswer, Requested};
 use felix_uring_machines::quota::Direction;
 use felix_uring_machines::scheduler::Activity;
 use felix_uring_machines::shares::{Queues, Tenant};
 use felix_uring_protocol::limits::{Limit, MAX_CLIENT_FRAME_BYTES, USUAL_ANSWER_BYTES};
-use felix_uring_protocol::wire::client::{Answer, ErrorCode, Refusal};
+use felix_uring_protocol::wire::client::{Answer, EncodeError, ErrorCode, Refusal};
 
-use super::stream::{Stream, send_frames};
+use super::cache::FoundValue;
+use super::stream::{Stream, send};
 use super::{Clients, Router};
 use crate::event_loop::context::{
     ClientCache, ClientGroup, ClientQuery, Context, Failure, Query, Room, Throttled,
@@ -126,8 +128,13 @@ impl Waiting {
     }
 }
 
-enum Unsent {
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost each answer an allocation"
+)]
+pub(super) enum Unsent {
     Whole(Result<Answer, Refusal>),
+    Value(FoundValue),
     Begun(LargeAnswer),
 }
 
@@ -155,11 +162,12 @@ impl<H: Host> Stream<'_, H> {
         self.cx.reserve_room(conn, tenant, bytes)
     }
 
-    fn answer_with(&mut self, frame: bytes::Bytes) {
+    /// Sends an answer without queueing it in the session, which would allocate for an idle stream.
+    fn answer_with(&mut self, frame: Result<Bytes, EncodeError>) {
         if self.state.session.can_answer() {
-            self.cx
-                .count_unread(self.id, self.conn.usage.tenant, frame.len());
-            send_frames(self.cx, self.id, frame, 1);
+            let bytes = frame.as_ref().map_or(0, Bytes::len);
+            self.cx.count_unread(self.id, self.conn.usage.tenant, bytes);
+            send(self.cx, self.id, frame);
         }
         self.state.session.on_answered();
     }
@@ -224,20 +232,29 @@ impl Clients {
         self.end_request(cx, request.ending(), Err(refusal));
     }
 
-    /// Answers now if the tenant has time left, and in a later turn otherwise.
     pub(super) fn end_request(
         &mut self,
         cx: &mut Context<impl Host>,
         ending: Ending,
         result: Result<Answer, Refusal>,
     ) {
+        self.end_request_with(cx, ending, Unsent::Whole(result));
+    }
+
+    /// Answers now if the tenant has time left, and in a later turn otherwise.
+    pub(super) fn end_request_with(
+        &mut self,
+        cx: &mut Context<impl Host>,
+        ending: Ending,
+        answer: Unsent,
+    ) {
         let Some(tenant) = self.conns.get(&ending.origin.0).map(|it| it.0.usage.tenant) else {
             return cx.release_room(ending.room);
         };
         let unsent = &mut self.shared.answers.unsent;
-        match !unsent.holds(tenant) && cx.start_slice(tenant, Activity::Answering) {
-            true => self.send_answer(cx, tenant, ending, Unsent::Whole(result)),
-            false => unsent.push(tenant, (tenant, ending, Unsent::Whole(result))),
+        match !unsent.holds(tenant) && cx.continue_slice(tenant, Activity::Answering, 0) {
+            true => self.send_answer(cx, tenant, ending, answer),
+            false => unsent.push(tenant, (tenant, ending, answer)),
         }
     }
 
@@ -249,14 +266,21 @@ impl Clients {
         ending: Ending,
         mut unsent: Unsent,
     ) {
-        let origin = ending.origin;
-        if let Unsent::Whole(Ok(answer)) = &mut unsent {
-            let streams = self.conns.get_mut(&origin.0).map(|it| &mut it.1);
-            if let (Answer::CacheValue(it), Some(state)) =
-                (&answer, streams.and_then(|it| it.get_mut(&origin.1)))
-            {
-                state.usage.value_bytes = it.value.as_ref().map_or(0, |it| it.0.len());
+        if let Unsent::Value(found) = unsent {
+            let value_bytes = found.value_bytes();
+            if !LargeAnswer::takes_steps(value_bytes) {
+                self.respond_to(cx, &ending, |stream| {
+                    stream.state.usage.value_bytes = value_bytes;
+                    stream.answer_with(found.encode());
+                });
+                return cx.release_room(ending.room);
             }
+            self.with_stream(cx, ending.origin, |stream| {
+                stream.state.usage.value_bytes = value_bytes
+            });
+            unsent = Unsent::Whole(Ok(found.into_answer()));
+        }
+        if let Unsent::Whole(Ok(answer)) = &mut unsent {
             match LargeAnswer::take_from(answer) {
                 Some(Ok(large)) => unsent = Unsent::Begun(large),
                 Some(Err(error)) => {
@@ -270,13 +294,18 @@ impl Clients {
         }
         match unsent {
             Unsent::Whole(Ok(answer)) => {
-                self.respond_to(cx, &ending, |stream| stream.answer(answer))
+                let frame = match answer {
+                    Answer::CacheOk(stored) => stored.encode(),
+                    other => other.encode(),
+                };
+                self.respond_to(cx, &ending, |stream| stream.answer_with(frame))
             }
+            Unsent::Value(_) => unreachable!("it is sent or converted above"),
             Unsent::Whole(Err(refusal)) => {
                 self.respond_to(cx, &ending, |stream| stream.refuse(ending.class, refusal))
             }
             Unsent::Begun(mut large) => match large.step() {
-                Some(frame) => self.respond_to(cx, &ending, |stream| stream.answer_with(frame)),
+                Some(frame) => self.respond_to(cx, &ending, |stream| stream.answer_with(Ok(frame))),
                 // It keeps its place, so that the answers of a stream keep their order.
                 None => {
                     return self

@@ -6,6 +6,7 @@
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use felix_uring_catalog::auth::Action;
 use felix_uring_catalog::{RouteTable, ShardRoute};
 use felix_uring_machines::cache::{CacheReply, CacheRequest, Operation};
@@ -13,14 +14,18 @@ use felix_uring_machines::client_code::invalid;
 use felix_uring_machines::client_session::Requested;
 use felix_uring_machines::convert::PeerReply;
 use felix_uring_machines::outcome::Target;
+use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::limits::{MAX_CACHE_KEY_BYTES, MAX_RECORD_BYTES, MAX_STR_BYTES};
+use felix_uring_protocol::wire::client::cache_json::ValueView;
 use felix_uring_protocol::wire::client::messages::{
     CacheConditionResult, CacheOk, CacheValue, CounterValue, PlainOk,
 };
-use felix_uring_protocol::wire::client::{Answer, Blob, ErrorCode, Features, Refusal, Request};
+use felix_uring_protocol::wire::client::{
+    Answer, Blob, EncodeError, ErrorCode, Features, Refusal, Request,
+};
 use felix_uring_protocol::wire::routing::{Routing, shard_for_key};
 
-use super::answers::Parked;
+use super::answers::{Parked, Unsent};
 use super::auth::Identity;
 use super::requests::{forwarded, found, owner_of, shard_at};
 use super::stream::Stream;
@@ -66,8 +71,10 @@ impl<H: Host> Stream<'_, H> {
         let (room, again) = match request.returns_value() {
             true => {
                 let last = self.state.usage.value_bytes;
-                let again = (Arc::clone(&shard.shard_id), request.clone());
-                (self.reserve(last + last / 4), Some(again))
+                (
+                    self.reserve(last + last / 4),
+                    Some(request.operation.clone()),
+                )
             }
             false => (Room::default(), None),
         };
@@ -75,9 +82,7 @@ impl<H: Host> Stream<'_, H> {
             origin: self.id,
             class,
             op,
-            tenant_id,
-            namespace,
-            cache,
+            shard: Arc::clone(&shard.shard_id),
             key: Arc::clone(&request.key),
             request_id,
             bytes,
@@ -138,9 +143,11 @@ impl<H: Host> Stream<'_, H> {
         routes: &RouteTable,
         taken: Box<ClientCache>,
     ) -> Option<(Parked, Refusal)> {
-        let again = taken.again.as_ref();
-        let found =
-            again.and_then(|(shard, request)| Some((routes.shard(shard)?, request.clone())));
+        let again = taken.again.clone().map(|operation| CacheRequest {
+            key: Arc::clone(&taken.key),
+            operation,
+        });
+        let found = routes.shard(&taken.shard).zip(again);
         let routed = found
             .ok_or_else(|| Failure::Moved.to_client(false))
             .and_then(|(shard, request)| {
@@ -193,7 +200,11 @@ impl Clients {
     ) {
         cx.metrics.cache_requests.add(result.is_ok().into());
         let ending = request.take_ending();
-        self.end_request(cx, ending, result.map(|reply| answer_of(request, reply)));
+        let unsent = match result {
+            Ok(reply) => answer_of(request, reply),
+            Err(refusal) => Unsent::Whole(Err(refusal)),
+        };
+        self.end_request_with(cx, ending, unsent);
     }
 }
 
@@ -280,14 +291,14 @@ pub(super) fn check_sizes(key: usize, held: usize) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn answer_of(client: ClientCache, reply: CacheReply) -> Answer {
+fn answer_of(client: ClientCache, reply: CacheReply) -> Unsent {
     let (reply, version) = match reply {
         CacheReply::Versioned(it) if !client.op.is_write() => {
             (CacheReply::Value(it.value), it.version)
         }
         reply => (reply, None),
     };
-    match (reply, client.request_id) {
+    let answer = match (reply, client.request_id) {
         (CacheReply::Versioned(it), request_id) => CacheConditionResult {
             applied: it.applied,
             version: it.version,
@@ -296,21 +307,60 @@ fn answer_of(client: ClientCache, reply: CacheReply) -> Answer {
         .into(),
         (CacheReply::Stored, Some(request_id)) => CacheOk { request_id }.into(),
         (CacheReply::Stored, None) | (CacheReply::Watch(_), _) => PlainOk {}.into(),
-        (CacheReply::Value(value), request_id) => CacheValue {
-            tenant_id: client.tenant_id,
-            namespace: client.namespace,
-            cache: client.cache,
-            key: client.key.as_ref().to_owned(),
-            value: value.map(Blob),
-            request_id,
-            version,
+        (CacheReply::Value(value), request_id) => {
+            return Unsent::Value(FoundValue {
+                shard: client.shard,
+                key: client.key,
+                value,
+                request_id,
+                version,
+            });
         }
-        .into(),
         (CacheReply::Sum(value), request_id) => CounterValue {
             value,
             // Always there on a counter request.
             request_id: request_id.unwrap_or_default(),
         }
         .into(),
+    };
+    Unsent::Whole(Ok(answer))
+}
+
+/// The answer to a get or a delete. It shares its names with the request, where an [`Answer`] would copy them.
+pub(super) struct FoundValue {
+    shard: Arc<ShardId>,
+    key: Arc<str>,
+    value: Option<Bytes>,
+    request_id: Option<u64>,
+    version: Option<u64>,
+}
+
+impl FoundValue {
+    pub(super) fn value_bytes(&self) -> usize {
+        self.value.as_ref().map_or(0, Bytes::len)
+    }
+
+    pub(super) fn encode(&self) -> Result<Bytes, EncodeError> {
+        let view = ValueView {
+            scope: self.shard.names(),
+            key: &self.key,
+            value: self.value.as_deref(),
+            request_id: self.request_id,
+            version: self.version,
+        };
+        view.encode()
+    }
+
+    pub(super) fn into_answer(self) -> Answer {
+        let [tenant_id, namespace, cache] = self.shard.names().map(str::to_owned);
+        Answer::from(CacheValue {
+            tenant_id,
+            namespace,
+            cache,
+            key: self.key.as_ref().to_owned(),
+            value: self.value.map(Blob),
+            request_id: self.request_id,
+            version: self.version,
+        })
     }
 }

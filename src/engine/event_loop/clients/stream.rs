@@ -378,10 +378,7 @@ impl<H: Host> Stream<'_, H> {
         while let Some(action) = self.state.session.poll_action() {
             match action {
                 StreamAction::Write(Reply::Answer(answer)) => {
-                    let frame = match &answer {
-                        Answer::CacheValue(value) => value.encode(),
-                        other => other.encode(),
-                    };
+                    let frame = answer.encode();
                     let bytes = frame.as_ref().map_or(0, Bytes::len);
                     cx.count_unread(self.id, self.conn.usage.tenant, bytes);
                     send(cx, self.id, frame)

@@ -1,6 +1,7 @@
 //! The way of a request to the core that owns its shard, and of the reply back.
 //!
-//! For a shard of this core both wait in local queues, which the loop empties after every input.
+//! For a shard of this core both wait in local queues, which the loop empties after every input, or after a few
+//! reads of cache requests.
 //! A request that finds the queue to another core full is refused as overload. A reply never is: it
 //! waits in a backlog that cannot grow beyond the requests the other core has outstanding here. Another
 //! tenant may have filled the queue, so each of several has some places in the backlog too.
@@ -20,6 +21,8 @@ use crate::event_loop::host::{Host, Mesh};
 
 /// Requests that wait for a full queue to another core, of all tenants together.
 const BACKLOG_REQUESTS: usize = 4096;
+/// So many cache requests pass each stage together, whose code then stays in the processor's caches.
+const GATHERED_CACHE_REQUESTS: usize = 32;
 
 /// Where a reply goes: the requesting core, and the request id there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -155,6 +158,19 @@ impl<H: Host> Context<H> {
 
     pub(crate) fn poll_request(&mut self) -> Option<(Ticket, Request)> {
         self.exchange.requests.pop_front()
+    }
+
+    /// The next request, if it is for a cache.
+    pub(crate) fn poll_cache_request(&mut self) -> Option<(Ticket, Request)> {
+        let requests = &mut self.exchange.requests;
+        requests.pop_front_if(|(_, request)| matches!(request.work, Work::Cache(..)))
+    }
+
+    /// Whether the local queue should wait for the cache requests of further streams that are readable.
+    pub(crate) fn is_gathering(&self) -> bool {
+        let requests = &self.exchange.requests;
+        let is_cache = |(_, request): &(Ticket, Request)| matches!(request.work, Work::Cache(..));
+        requests.len() < GATHERED_CACHE_REQUESTS && requests.back().is_some_and(is_cache)
     }
 
     pub(crate) fn poll_reply(&mut self) -> Option<(u64, Reply)> {

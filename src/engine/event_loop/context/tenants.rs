@@ -5,12 +5,18 @@ use std::time::{Duration, Instant};
 
 use felix_uring_catalog::{Catalog, NameMap};
 use felix_uring_machines::MonoTime;
+use felix_uring_machines::cache::Operation;
 use felix_uring_machines::scheduler::{Activity, Scheduler};
 use felix_uring_machines::shares::{Cap, Pool, Queues, Tenant};
 use felix_uring_protocol::ids::TenantId;
 
 use super::{Context, Request, Ticket, Work};
 use crate::event_loop::host::Host;
+
+/// Small steps of one activity are timed together until they amount to so many bytes, which is some tens of microseconds.
+const UNTIMED_BYTES: usize = 8 << 10;
+/// What a step counts for beyond its own bytes.
+const STEP_BYTES: usize = 256;
 
 pub(super) struct Tenants {
     /// A tenant keeps its number when it leaves the catalog, since it may still hold something.
@@ -21,6 +27,8 @@ pub(super) struct Tenants {
     last: Cell<usize>,
     are_several: bool,
     scheduler: Scheduler,
+    /// The work since the scheduler was last given the time.
+    untimed_bytes: usize,
     is_disk_stalled: bool,
     /// Bound, of both queues: each is one of the requests that a client or peer may have unanswered.
     deferred: Queues<(Ticket, Request)>,
@@ -38,6 +46,7 @@ impl Tenants {
             last: Cell::new(0),
             are_several: false,
             scheduler: Scheduler::new(busy_percent),
+            untimed_bytes: 0,
             is_disk_stalled: false,
             deferred: Queues::default(),
             deferred_reads: Queues::default(),
@@ -100,6 +109,7 @@ impl<H: Host> Context<H> {
     #[inline]
     pub(crate) fn charge_bytes(&mut self, tenant: Tenant, activity: Activity, bytes: u64) {
         if bytes > 0 {
+            self.tenants.untimed_bytes += bytes as usize;
             let (scheduler, now) = (&mut self.tenants.scheduler, self.mono.since(MonoTime::ZERO));
             scheduler.charge_bytes((tenant, activity), bytes, now);
         }
@@ -120,7 +130,22 @@ impl<H: Host> Context<H> {
     /// Whether the tenant has time left in this turn. If so, what follows is charged to it.
     pub(crate) fn start_slice(&mut self, tenant: Tenant, activity: Activity) -> bool {
         let now = self.uptime();
+        self.tenants.untimed_bytes = 0;
         self.tenants.scheduler.start(tenant, activity, now)
+    }
+
+    /// [`Self::start_slice`] for a step whose time grows with `bytes`, and with what is charged by
+    /// [`Self::charge_bytes`]. A few small steps are timed together, since reading the clock would be a tenth of each.
+    pub(crate) fn continue_slice(
+        &mut self,
+        tenant: Tenant,
+        activity: Activity,
+        bytes: usize,
+    ) -> bool {
+        self.tenants.untimed_bytes += bytes + STEP_BYTES;
+        let is_running = self.tenants.scheduler.is_charging(tenant, activity);
+        is_running && self.tenants.untimed_bytes < UNTIMED_BYTES
+            || self.start_slice(tenant, activity)
     }
 
     pub(crate) fn end_slice(&mut self) {
@@ -159,6 +184,13 @@ impl<H: Host> Context<H> {
             }
             work => work.is_client_write(),
         };
+        if let Work::Cache(cache, _) = &request.work
+            && !matches!(cache.operation, Operation::Watch { .. })
+        {
+            return is_first
+                && !(is_write && self.waits_for_disk(tenant))
+                && self.continue_slice(tenant, Activity::Serving, cache.held_bytes());
+        }
         // The lone appends that one read of a peer has brought are timed together, which saves reading the clock for each.
         let is_timed = matches!(request.work, Work::Append(..))
             && self
@@ -219,7 +251,7 @@ impl<H: Host> Context<H> {
 
     /// Whether the tenant's clients may be read now. If so, what follows is charged to the tenant.
     pub(crate) fn start_receiving(&mut self, tenant: Tenant) -> bool {
-        !self.is_outrun_by_clients(tenant) && self.start_slice(tenant, Activity::Receiving)
+        !self.is_outrun_by_clients(tenant) && self.continue_slice(tenant, Activity::Receiving, 0)
     }
 
     /// Whether the tenant's clients on this core write more than the core has time for. Receiving their surplus only to

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use felix_uring_machines::MonoTime;
-use felix_uring_machines::cache::CacheRequest;
+use felix_uring_machines::cache::Operation;
 use felix_uring_machines::cache::watch::WatchFilter;
 use felix_uring_machines::client_session::{OwedId, Requested};
 use felix_uring_machines::forward::ForwardOp;
@@ -111,15 +111,13 @@ pub(crate) struct ClientCache {
     pub origin: (ConnId, StreamId),
     pub class: Requested,
     pub op: ForwardOp,
-    pub tenant_id: String,
-    pub namespace: String,
-    pub cache: String,
+    pub shard: Arc<ShardId>,
     pub key: Arc<str>,
     pub request_id: Option<u64>,
     pub bytes: usize,
     pub room: Room,
     /// Of a get or a delete, which is sent again if its answer needs more room.
-    pub again: Option<(Arc<ShardId>, CacheRequest)>,
+    pub again: Option<Operation>,
 }
 
 /// A group request taken from a client and not answered yet.

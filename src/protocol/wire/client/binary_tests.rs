@@ -411,8 +411,7 @@ proptest! {
             request_id,
             version,
         };
-        let sent = Answer::from(value.clone());
-        prop_assert_eq!(value.encode().unwrap(), sent.encode().unwrap());
+        let sent = Answer::from(value);
         let frame = split(&sent.encode().unwrap());
         prop_assert_eq!(Answer::decode(&frame.body), Ok(sent));
     }

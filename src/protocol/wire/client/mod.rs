@@ -10,7 +10,8 @@ pub mod ack;
 pub mod answers;
 pub mod blob;
 pub mod body;
-mod cache_get;
+#[doc(hidden)]
+pub mod cache_json;
 pub mod event;
 mod extensions;
 pub mod features;
@@ -57,7 +58,6 @@ pub enum ToClient {
     Answer(Answer),
 }
 
-/// Why a whole frame cannot be used. Its boundary is known, so it can be answered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     #[error(transparent)]
@@ -77,7 +77,7 @@ impl ToBroker {
     /// Reads a frame of a client.
     pub fn decode(frame: Frame) -> Result<ToBroker, FrameError> {
         match frame.flags.layout()? {
-            Layout::Json => Ok(ToBroker::Request(cache_get::decode_request(&frame.body)?)),
+            Layout::Json => Ok(ToBroker::Request(cache_json::decode_request(&frame.body)?)),
             Layout::Publish(shape) => {
                 let batch = PublishBatch::decode(shape, frame.body)?;
                 Ok(ToBroker::Publish(batch))
