@@ -347,10 +347,16 @@ fn decode_as<A: Message + DeserializeOwned>(frame: Frame) -> Attempt<A> {
     struct Envelope {
         r#type: String,
     }
-    match serde_json::from_slice(&frame.body) {
-        Ok(Envelope { r#type }) if r#type == A::TYPE => {
-            serde_json::from_slice(&frame.body).map_err(Fault::lost)
-        }
-        _ => Err(ToClient::decode(frame).map_or_else(Fault::lost, Fault::of)),
+    // Brokers write the type first, which saves a pass over a large answer.
+    let after_type = (frame.body.strip_prefix(br#"{"type":""#))
+        .and_then(|rest| rest.strip_prefix(A::TYPE.as_bytes()));
+    let is_expected = after_type.is_some_and(|rest| rest.starts_with(b"\""))
+        || serde_json::from_slice(&frame.body).is_ok_and(|Envelope { r#type }| r#type == A::TYPE);
+    if is_expected {
+        // One check of the whole text is much faster than serde's check of each string.
+        let text = std::str::from_utf8(&frame.body).map_err(Fault::lost)?;
+        serde_json::from_str(text).map_err(Fault::lost)
+    } else {
+        Err(ToClient::decode(frame).map_or_else(Fault::lost, Fault::of))
     }
 }

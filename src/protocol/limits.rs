@@ -84,6 +84,8 @@ pub const MAX_RETENTION_AGE_S: u64 = 10 * 366 * 86_400;
 pub const MAX_GROUP_NAME_BYTES: usize = 512;
 /// Longest name of a member of a consumer group, in bytes.
 pub const MAX_GROUP_MEMBER_BYTES: usize = 128;
+/// The most records that one `felix-uring.group_ack_all` acknowledges.
+pub const MAX_ACKS_PER_REQUEST: usize = 4096;
 /// Consumer groups of one core held in memory; requests to further ones are refused.
 pub const MAX_GROUPS_PER_CORE: usize = 4096;
 /// Unsettled records, dead letters and waiting polls of one core's groups, at about 100 bytes

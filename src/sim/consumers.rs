@@ -150,14 +150,30 @@ impl Env {
 
     /// Returns the request's ticket.
     pub(super) fn ask_group(&mut self, owner: CoreAt, at: GroupAt, op: GroupOp) -> u64 {
+        let ticket = self.note_request(owner, at, &op);
+        self.schedule_input(1, owner, CoreInput::Group { at, ticket, op });
+        ticket
+    }
+
+    /// Sends acks in one request. The checkers hold each to the rules of a single ack, under consecutive tickets.
+    pub(super) fn ack_all(&mut self, owner: CoreAt, at: GroupAt, offsets: Vec<u64>) {
+        let ticket = self.consumers.last_ticket + 1;
+        for &offset in &offsets {
+            self.note_request(owner, at, &GroupOp::Ack { offset });
+        }
+        self.judge.count("batched_acks", offsets.len() as u64);
+        let op = GroupOp::AckAll(offsets);
+        self.schedule_input(1, owner, CoreInput::Group { at, ticket, op });
+    }
+
+    fn note_request(&mut self, owner: CoreAt, at: GroupAt, op: &GroupOp) -> u64 {
         self.consumers.last_ticket += 1;
         let ticket = self.consumers.last_ticket;
-        self.judge.on_group_ask(owner, at, ticket, &op);
+        self.judge.on_group_ask(owner, at, ticket, op);
         let now_us = self.clock_us(owner.node);
         self.judge
-            .on_queue_request(owner.node, at, ticket, &op, now_us);
+            .on_queue_request(owner.node, at, ticket, op, now_us);
         self.consumers.asked.insert(ticket, op.clone());
-        self.schedule_input(1, owner, CoreInput::Group { at, ticket, op });
         ticket
     }
 

@@ -35,6 +35,7 @@ pub(crate) enum Feature {
     OperatedQueue,
     ShortLog,
     MovedGroups,
+    BatchedAcks,
 }
 
 impl Feature {
@@ -43,6 +44,7 @@ impl Feature {
         match self {
             Self::SharedBatches => 750,
             Self::MovedGroups
+            | Self::BatchedAcks
             | Self::Incidents
             | Self::ExtremeLinger
             | Self::SharedCommits

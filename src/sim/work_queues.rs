@@ -8,6 +8,7 @@ use felix_uring_machines::group::{GroupOp, GroupReply, SeekTo};
 
 use super::consumers::{GROUPS, GroupAt, group_name, poll};
 use super::env::{CoreAt, Env};
+use super::features::Feature;
 use super::random::Choices;
 use super::world::World;
 
@@ -23,6 +24,8 @@ pub(super) struct WorkQueues {
     change_per_mille: u64,
     /// `None` if no group is moved or deleted. Afterwards the checkers must allow it to repeat records.
     moves: Option<Choices>,
+    /// Workers acknowledge the finished part of a poll in one request.
+    batches_acks: bool,
 }
 
 pub(super) fn draw(choices: &mut Choices) -> QueueSettings {
@@ -43,7 +46,7 @@ pub(super) fn draw(choices: &mut Choices) -> QueueSettings {
 
 impl Env {
     /// Call it before a broker starts, and before etcd gets the catalog.
-    pub(super) fn draw_work_queues(&mut self, mut choices: Choices, moves: Option<Choices>) {
+    pub(super) fn draw_work_queues(&mut self, mut choices: Choices, seed: u64) {
         // An older release refuses such a catalog.
         if self.plan.legacy_nodes.contains(&true) {
             return;
@@ -58,7 +61,8 @@ impl Env {
         }
         self.work_queues = Some(WorkQueues {
             change_per_mille: *choices.pick(&[0, 0, 15, 40]),
-            moves,
+            moves: Feature::MovedGroups.choices(seed),
+            batches_acks: Feature::BatchedAcks.is_on(seed),
             choices,
         });
     }
@@ -76,6 +80,7 @@ impl Env {
             choices,
             change_per_mille: 0,
             moves: None,
+            batches_acks: false,
         });
     }
 
@@ -87,16 +92,24 @@ impl Env {
         op: &GroupOp,
         reply: &GroupReply,
     ) {
-        let Some(WorkQueues { choices, .. }) = &mut self.work_queues else {
+        let Some(WorkQueues {
+            choices,
+            batches_acks,
+            ..
+        }) = &mut self.work_queues
+        else {
             return;
         };
         let mut next = Vec::new();
         match (op, reply) {
             (_, GroupReply::Records(records)) if !records.is_empty() && choices.chance(600) => {
                 let (done, rest) = records.split_at(choices.index(records.len() + 1));
-                next.extend(done.iter().map(|record| GroupOp::Ack {
-                    offset: record.offset,
-                }));
+                let offsets = done.iter().map(|record| record.offset);
+                if *batches_acks && !done.is_empty() {
+                    self.ack_all(owner, at, offsets.collect());
+                } else {
+                    next.extend(offsets.map(|offset| GroupOp::Ack { offset }));
+                }
                 next.push(rest.first().map_or(poll(4, 500), |failed| GroupOp::Nack {
                     offset: failed.offset,
                     delay: Duration::ZERO,

@@ -13,6 +13,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 import urllib.request
 from pathlib import Path
@@ -79,6 +80,24 @@ def stalled_reader(c):
     assert c.run(f"felix-uring consume {EVENTS} --group g") == numbers(102, 500)
     stop(member)
     assert c.run(f"felix-uring consume {EVENTS} --group g") == b"101\n"
+
+
+def killed_into_a_file(c):
+    count, consume = 200_000, f"felix-uring consume {EVENTS} --group g"
+    fill(c, count)
+    with tempfile.TemporaryFile() as file:
+        member = c.start(f"exec {consume} --follow", stdout=file)
+        while os.fstat(file.fileno()).st_size == 0:
+            assert member.poll() is None
+        member.kill()
+        member.wait()
+        file.seek(0)
+        # The kill may have cut the last line short.
+        written = file.read().split(b"\n")[:-1]
+    assert total(c, "lag") >= count - len(written)
+    while total(c, "lag") > 0:
+        written += c.run(consume).split()
+    assert set(written) == set(numbers(1, count).split())
 
 
 def counts(c):
@@ -482,7 +501,7 @@ def outage(c):
 PARTS = [dying_readers, stalled_reader, counts, commands, long_job, trimmed_group, wide_group, unread_shards, token_file]
 PARTS += [interrupted_job, wrong_clock, lost_records, outage, backlog, copies, forgotten_publisher]
 PARTS += [closed_output, shared_pipe, hung_command, dead_letters, first_process, idle_workers, many_groups]
-PARTS += [dead_worker, bad_run, redriven_lag]
+PARTS += [dead_worker, bad_run, redriven_lag, killed_into_a_file]
 
 if __name__ == "__main__":
     signal.signal(signal.SIGALRM, lambda *_: sys.exit("timed out"))

@@ -1,9 +1,9 @@
 //! A test client that acts as a member of a consumer group. It opens a QUIC stream for each request.
 
 use felix_uring::wire::client::messages::{
-    GroupAck, GroupDeadLetter, GroupDeadLetters, GroupDelete, GroupDescribe, GroupDiscard,
-    GroupExtend, GroupInfo, GroupNack, GroupPoll, GroupRecord, GroupRedrive, GroupSeek, GroupSkip,
-    Message, StartAt,
+    GroupAck, GroupAckAll, GroupDeadLetter, GroupDeadLetters, GroupDelete, GroupDescribe,
+    GroupDiscard, GroupExtend, GroupInfo, GroupNack, GroupPoll, GroupRecord, GroupRedrive,
+    GroupSeek, GroupSkip, Message, StartAt,
 };
 use felix_uring::wire::client::{Answer, RetryClass, encode_message};
 use felix_uring_server::local_cluster::{NAMESPACE, TENANT};
@@ -133,6 +133,15 @@ impl GroupClient {
     pub async fn ack(&mut self, offset: u64) -> Result<(), Refused> {
         let ack = request!(self, GroupAck { offset: offset });
         settled(self.ask(&ack).await)
+    }
+
+    /// Returns the offsets that were refused.
+    pub async fn ack_all(&mut self, offsets: Vec<u64>) -> Result<Vec<u64>, Refused> {
+        let acks = request!(self, GroupAckAll { offsets: offsets });
+        match self.ask(&acks).await {
+            Answer::GroupAcked(acked) => Ok(acked.refused),
+            other => Err(refusal(other)),
+        }
     }
 
     /// Hands a claimed record back to the group, to be delivered again.

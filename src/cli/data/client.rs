@@ -76,7 +76,8 @@ impl ClientArgs {
             .as_deref()
             .map_or_else(system_client_config, client_config)
             .map_err(CommandError::usage)?;
-        let (low, high) = Features::ALL.to_words();
+        // No command shows who has published a record.
+        let (low, high) = Features::ALL.without(Features::GROUP_PUBLISHER).to_words();
         let auth = Auth {
             tenant_id: name.tenant.to_string(),
             token: token.expose().to_owned(),

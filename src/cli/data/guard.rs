@@ -89,7 +89,9 @@ impl Findings {
             self.objections.push(format!("in {shards}, {reason}"));
         }
         let shards_with = |wanted| {
-            let found = verdicts.iter().filter(|(_, verdict)| *verdict == Ok(wanted));
+            let found = verdicts
+                .iter()
+                .filter(|(_, verdict)| *verdict == Ok(wanted));
             some_shards(found.map(|(shard, _)| *shard))
         };
         if let Some(shards) = shards_with(RewindView::Fills) {

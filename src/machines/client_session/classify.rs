@@ -134,6 +134,7 @@ fn classify_request(request: &Request) -> Incoming {
         | Request::GroupList(_)
         | Request::GroupRelease(_)
         | Request::GroupSkip(_)
+        | Request::GroupAckAll(_)
         | Request::GroupProbe(_)
         | Request::GroupDefaults(_)
         | Request::GroupStatus(_)

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use storage_uring::offsets::Offsets;
 
+use super::acks::AckBatch;
 use super::admin::Deleting;
 use super::claims::Moment;
 use super::discards::Discards;
@@ -109,6 +110,8 @@ pub struct Group {
     /// The history of the unsettled records that are becoming dead letters.
     pub(super) burials: BTreeMap<u64, Burial>,
     pub(super) cursor: CursorWriter,
+    /// By ticket.
+    pub(super) ack_batches: BTreeMap<u64, AckBatch>,
     pub(super) polls: VecDeque<WaitingPoll>,
     pub(super) active: Option<ActivePoll>,
     pub(super) waits: Vec<Wait>,
@@ -178,6 +181,7 @@ impl Group {
             entry_writes: BTreeMap::new(),
             burials: BTreeMap::new(),
             cursor: CursorWriter::new(restored.position, progress),
+            ack_batches: BTreeMap::new(),
             polls: VecDeque::new(),
             active: None,
             waits: Vec::new(),
@@ -258,6 +262,7 @@ impl Group {
                 }
             }
             GroupOp::Ack { offset } => self.on_ack(ticket, offset),
+            GroupOp::AckAll(offsets) => self.on_ack_all(ticket, offsets),
             GroupOp::Nack {
                 offset,
                 delay,
@@ -400,11 +405,6 @@ impl Group {
 
     pub(super) fn unsettled(&self) -> usize {
         self.open.len() + self.redriven.len()
-    }
-
-    pub(super) fn answer(&mut self, ticket: u64, result: Result<GroupReply, GroupRefusal>) {
-        self.actions
-            .push_back(GroupAction::Answer { ticket, result });
     }
 
     /// The lowest offset not finished.

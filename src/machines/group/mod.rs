@@ -24,6 +24,7 @@
 //! * GRP-7: an ordered group has one batch in flight, which begins at its first unfinished record.
 //! * GRP-8: nothing is delivered while a seek back redrives the dead letters in its range.
 
+mod acks;
 mod admin;
 mod claims;
 pub(crate) mod cursor;
@@ -198,6 +199,8 @@ pub enum GroupOp {
     Ack {
         offset: u64,
     },
+    /// Acks in ascending order, with one answer.
+    AckAll(Vec<u64>),
     Nack {
         offset: u64,
         delay: Duration,
@@ -281,11 +284,22 @@ pub struct GroupInfo {
 pub enum GroupReply {
     Records(Vec<Delivered>),
     Settled,
-    Extended { visible: Duration },
+    /// The offsets of an `AckAll` whose claims had ended. All others are acknowledged.
+    Acked {
+        refused: Vec<u64>,
+    },
+    Extended {
+        visible: Duration,
+    },
     DeadLetters(Vec<u64>),
-    Position { offset: u64, moved: bool },
+    Position {
+        offset: u64,
+        moved: bool,
+    },
     Info(GroupInfo),
-    Deleted { existed: bool },
+    Deleted {
+        existed: bool,
+    },
 }
 
 /// Why a request was refused. Nothing was written, except that a [`GroupRefusal::Log`] may have an unknown outcome.

@@ -362,9 +362,9 @@ impl Group {
         self.active.as_ref().map_or(0, |active| active.wanted)
     }
 
-    /// Whether the record at `offset` has never been handed out, so that those after it will be wanted next.
-    pub fn is_undelivered(&self, offset: u64) -> bool {
-        offset >= self.next
+    /// The offset from which no record has been handed out yet. Those records will be wanted in order.
+    pub fn first_undelivered(&self) -> u64 {
+        self.next
     }
 
     fn read_on(&mut self, from: u64) {
@@ -529,10 +529,12 @@ impl Group {
     }
 
     pub(super) fn take(&mut self, offset: u64, payload: Bytes) -> Delivered {
+        let failed = self.failures.get(&offset).copied().unwrap_or(0);
+        let mut attempts = failed.saturating_add(1);
         let mut skipped_before = 0;
         if offset == self.next && !self.ready.contains(offset) {
             let delivery = Delivery {
-                attempts: 0,
+                attempts,
                 was_claimed: false,
                 state: DeliveryState::Taken,
             };
@@ -546,13 +548,12 @@ impl Group {
                     is_told: false,
                 });
             }
-        }
-        self.set_state(offset, DeliveryState::Taken);
-        let failed = self.failures.get(&offset).copied().unwrap_or(0);
-        let mut attempts = 0;
-        if let Some(delivery) = self.delivery_mut(offset) {
-            delivery.attempts = delivery.attempts.max(failed).saturating_add(1);
-            attempts = delivery.attempts;
+        } else {
+            self.set_state(offset, DeliveryState::Taken);
+            if let Some(delivery) = self.delivery_mut(offset) {
+                attempts = attempts.max(delivery.attempts.saturating_add(1));
+                delivery.attempts = attempts;
+            }
         }
         Delivered {
             time_us: None,

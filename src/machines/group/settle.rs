@@ -1,4 +1,4 @@
-//! Handles a consumer group's acks, nacks, expired claims and dead letters, and stores the group's position.
+//! Handles a consumer group's nacks, expired claims and dead letters, and stores the group's position.
 
 use std::time::Duration;
 
@@ -86,6 +86,8 @@ pub(super) struct CursorWriter {
     /// The latest write failed.
     pub has_failed: bool,
     pub writing: Option<CursorWrite>,
+    /// Set during a request that may move the position many times, so that one write covers them all.
+    pub is_held: bool,
     /// The position moved, or the group was deleted, since the last write began.
     pub is_dirty: bool,
     /// The out-of-order acks or failure counts (the *progress*) have changed since the last write began, or a claim that
@@ -123,52 +125,8 @@ impl CursorWriter {
 }
 
 impl Group {
-    pub(super) fn on_ack(&mut self, ticket: u64, offset: u64) {
-        if self.is_past_tail(offset) {
-            return self.answer(ticket, Err(GroupRefusal::PastTail));
-        }
-        let Some(delivery) = self.delivery(offset) else {
-            return self.on_repeated_ack(ticket, offset);
-        };
-        if self.is_taken_back(offset) && delivery.was_claimed {
-            // A late ack counts if it keeps the order, so that a member which is slower than its claims makes progress.
-            if self.follows_unfinished(offset) {
-                return self.answer(ticket, Err(GroupRefusal::ClaimGone));
-            }
-        } else if delivery.told() == 0 {
-            return self.answer(ticket, Err(GroupRefusal::NotHandedOut));
-        }
-        if matches!(delivery.state, DeliveryState::Writing) {
-            return self.answer(ticket, Err(GroupRefusal::Busy));
-        }
-        if self.redriven.contains_key(&offset) {
-            self.set_state(offset, DeliveryState::Writing);
-            let write = EntryWrite::Finish {
-                waiter: ticket,
-                is_skip: false,
-            };
-            return self.write_entry(offset, write);
-        }
-        self.drop_delivery(offset);
-        if self.lowest_open() > self.position && !self.defers_acks {
-            self.cursor.waiting.push((ticket, AfterWrite::Settled));
-            return self.advance();
-        }
-        self.note_finished(offset);
-        self.position = self.position.max(self.lowest_open());
-        self.answer(ticket, Ok(GroupReply::Settled));
-    }
-
-    /// Handles an ack of a record that is already finished, or was never delivered.
-    fn on_repeated_ack(&mut self, ticket: u64, offset: u64) {
-        if self.is_new(offset) {
-            return self.answer(ticket, Err(GroupRefusal::NotHandedOut));
-        }
-        self.confirm_finished(ticket, offset);
-    }
-
     /// Answers a request for a record that is finished.
-    fn confirm_finished(&mut self, ticket: u64, offset: u64) {
+    pub(super) fn confirm_finished(&mut self, ticket: u64, offset: u64) {
         let is_durable = self.cursor.committed.is_some_and(|at| offset < at);
         if is_durable || offset >= self.position || offset < self.base {
             // Answer at once: the stored position has passed the record, or it was finished out of order and is stored
@@ -437,7 +395,7 @@ impl Group {
     /// Writes the position if it changed and no write is in flight. A value that is already durable is
     /// not written again.
     pub(super) fn write_cursor(&mut self) {
-        if self.cursor.writing.is_some() || !self.cursor.is_dirty {
+        if self.cursor.writing.is_some() || self.cursor.is_held || !self.cursor.is_dirty {
             return;
         }
         let position = match &self.deleting {

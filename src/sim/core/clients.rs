@@ -16,7 +16,7 @@ use felix_uring_machines::outcome::Appended;
 use felix_uring_protocol::ids::{Offset, ShardId};
 use felix_uring_protocol::wire::client::ack::{PublishAck, PublishOutcome};
 use felix_uring_protocol::wire::client::blob::Blob;
-use felix_uring_protocol::wire::client::messages::StartAt;
+use felix_uring_protocol::wire::client::messages::{GroupAckAll, StartAt, encode_message};
 use felix_uring_protocol::wire::client::{
     AckGranularity, AckRequest, Answer, Flags, FrameHeader, FrameReader, PublishBatch, ReadEvent,
     ReadLimits, ToClient,
@@ -25,7 +25,7 @@ use felix_uring_protocol::wire::internal::Payloads;
 use serde_json::{Value, json};
 
 use super::host::{CLIENT, conn_id, event_stream};
-use super::outcomes::{cache_outcome, failed, group_outcome, is_draining};
+use super::outcomes::{cache_outcome, failed, group_outcome, is_draining, single_results};
 use super::{Core, Work};
 use crate::catalog::TENANTS;
 use crate::check::Ended;
@@ -68,8 +68,13 @@ struct Sent {
 
 enum Pending {
     Cache(Arc<Request>, Sent),
-    /// The consumer group, the request's id, and the time of sending in microseconds.
-    Group(GroupAt, u64, u64),
+    Group {
+        at: GroupAt,
+        ticket: u64,
+        sent_us: u64,
+        /// The offsets of a request with many acks, whose tickets count from `ticket`.
+        acks: Vec<u64>,
+    },
 }
 
 fn json_frame(message: &Value) -> Bytes {
@@ -84,6 +89,25 @@ pub(crate) fn scoped(shard: &ShardId, kind: &str, mut message: Value) -> Bytes {
     message["namespace"] = shard.namespace.as_str().into();
     message[shard.kind.word()] = shard.name.as_str().into();
     json_frame(&message)
+}
+
+pub(crate) fn ack_all_frame(
+    shard: &ShardId,
+    group: &str,
+    offsets: Vec<u64>,
+    request_id: u64,
+) -> Bytes {
+    let [tenant_id, namespace, stream] = shard.names().map(str::to_owned);
+    let request = GroupAckAll {
+        tenant_id,
+        namespace,
+        stream,
+        shard: shard.shard,
+        group: group.to_owned(),
+        offsets,
+        request_id,
+    };
+    encode_message(&request).expect("a poll's offsets fit a frame")
 }
 
 pub(crate) fn auth_frame(tenant: &str, token: &str) -> Bytes {
@@ -277,7 +301,12 @@ impl Core {
         ticket: u64,
         op: GroupOp,
     ) {
+        let mut acks = Vec::new();
         let (kind, mut message) = match op {
+            GroupOp::AckAll(offsets) => {
+                acks = offsets;
+                ("ack_all", json!({}))
+            }
             GroupOp::Poll(it) => (
                 "poll",
                 json!({"max_records": it.max_records, "wait_ms": it.wait.as_millis(),
@@ -311,7 +340,7 @@ impl Core {
             | GroupOp::Release { .. }
             | GroupOp::Skip { .. }
             | GroupOp::Status { .. } => {
-                unreachable!("simulated members send only the requests of published clients")
+                unreachable!("simulated members send no such request")
             }
             GroupOp::Seek { to, if_new } => {
                 let start = match to {
@@ -327,14 +356,19 @@ impl Core {
         message["shard"] = shard.shard.into();
         message["group"] = group_name(at.group).into();
         message["request_id"] = ticket.into();
-        self.write(
-            conn,
-            stream,
-            scoped(shard, &format!("group_{kind}"), message),
-        );
-        self.clients
-            .pending
-            .insert((conn, stream), Pending::Group(at, ticket, now_us));
+        let frame = if acks.is_empty() {
+            scoped(shard, &format!("group_{kind}"), message)
+        } else {
+            ack_all_frame(shard, group_name(at.group), acks.clone(), ticket)
+        };
+        self.write(conn, stream, frame);
+        let pending = Pending::Group {
+            at,
+            ticket,
+            sent_us: now_us,
+            acks,
+        };
+        self.clients.pending.insert((conn, stream), pending);
     }
 
     /// Adds the shard's tenant, namespace and name to the JSON `request`, and sends it on the first QUIC stream of
@@ -424,7 +458,12 @@ impl Core {
                 self.check_revocation(env, &request, sent, &ended);
                 env.end_request(&request, ended);
             }
-            Some(Pending::Group(at, ticket, sent_us)) => {
+            Some(Pending::Group {
+                at,
+                ticket,
+                sent_us,
+                acks,
+            }) => {
                 let result = group_outcome(answer);
                 let seen = self.view.map(|view| env.catalog.assignment(view, at.shard));
                 let is_served = result
@@ -443,8 +482,10 @@ impl Core {
                         env.now_us,
                     );
                 }
-                env.judge.on_group_end(self.at, ticket, &result);
-                env.hear_group(self.at, at, ticket, result);
+                for (ticket, result) in (ticket..).zip(single_results(result, &acks)) {
+                    env.judge.on_group_end(self.at, ticket, &result);
+                    env.hear_group(self.at, at, ticket, result);
+                }
             }
             None => env.judge.fail(40, format!("{answer:?} answers nothing")),
         }

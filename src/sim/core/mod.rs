@@ -32,7 +32,7 @@ use super::faults::DiskCrash;
 use super::random::Choices;
 use host::{Io, SimHost};
 
-pub(crate) use clients::{auth_frame, publish_batch, scoped};
+pub(crate) use clients::{ack_all_frame, auth_frame, publish_batch, scoped};
 pub(crate) use input::GroupLife;
 pub(crate) use input::{CoreInput, InFlight, MemberMsg, Work};
 pub(crate) use settings::GROUP_LIMITS;

@@ -43,6 +43,9 @@ pub(super) fn group_outcome(answer: Answer) -> Result<GroupReply, GroupRefusal> 
             });
             GroupReply::Records(records.collect())
         }
+        Answer::GroupAcked(acked) => GroupReply::Acked {
+            refused: acked.refused,
+        },
         Answer::GroupDeadLetterList(it) => GroupReply::DeadLetters(it.offsets),
         Answer::GroupInfo(it) => GroupReply::Info(GroupInfo {
             committed: it.committed,
@@ -59,4 +62,22 @@ pub(super) fn group_outcome(answer: Answer) -> Result<GroupReply, GroupRefusal> 
         Answer::NotLeader(_) => return Err(GroupRefusal::Log(Failure::Moved)),
         _ => GroupReply::Settled,
     })
+}
+
+/// The result of each of `acks`, if the request had many, and otherwise just `result`.
+pub(super) fn single_results(
+    result: Result<GroupReply, GroupRefusal>,
+    acks: &[u64],
+) -> Vec<Result<GroupReply, GroupRefusal>> {
+    let Ok(GroupReply::Acked { refused }) = &result else {
+        return vec![result; acks.len().max(1)];
+    };
+    let result_of = |offset| {
+        if refused.contains(offset) {
+            Err(GroupRefusal::ClaimGone)
+        } else {
+            Ok(GroupReply::Settled)
+        }
+    };
+    acks.iter().map(result_of).collect()
 }

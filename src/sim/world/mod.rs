@@ -146,9 +146,7 @@ impl World {
         world.env.draw_ageing();
         world.env.draw_habits(seed);
         if let Some(choices) = Feature::WorkQueues.choices(seed) {
-            world
-                .env
-                .draw_work_queues(choices, Feature::MovedGroups.choices(seed));
+            world.env.draw_work_queues(choices, seed);
         }
         if is_on_etcd {
             world.env.draw_etcd();

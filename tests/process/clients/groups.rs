@@ -105,6 +105,26 @@ async fn settled_records_stay_settled_and_the_others_come_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_acks_of_one_request_outlast_a_kill_and_take_only_claimed_records() {
+    let mut brokers = Brokers::start(1);
+    publish(&brokers, 0, FIRST, 0..6).await;
+    let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
+    assert_eq!(member.poll(4, 0).await.len(), 4);
+    assert_eq!(
+        member.ack_all(vec![0; 4097]).await.map(|_| ()),
+        refused("limit_exceeded", RetryClass::Fatal)
+    );
+    assert_eq!(member.ack_all(vec![]).await, Ok(vec![]));
+    assert_eq!(member.ack_all(vec![2, 9, 0, 5, 1]).await, Ok(vec![5, 9]));
+
+    brokers.kill_and_restart(0);
+    let mut member = GroupClient::connect(&brokers, 0, FIRST).await;
+    assert_eq!(member.ack_all(vec![0, 1, 2]).await, Ok(vec![]));
+    let again = member.poll(10, 0).await;
+    assert_eq!(Vec::from_iter(again.iter().map(|it| it.0)), [3, 4, 5]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_fails_too_often_is_a_dead_letter_until_somebody_decides() {
     let mut brokers = start_without_retry_delays();
     publish(&brokers, 0, FIRST, 0..4).await;
@@ -185,6 +205,7 @@ async fn only_the_owner_serves_groups_and_only_to_authorised_clients() {
     let publisher = perms(&["stream.publish:*"]);
     let mut publisher = GroupClient::connect_with(&brokers, 1, SECOND, publisher).await;
     assert_eq!(publisher.ack(0).await, forbidden);
+    assert_eq!(publisher.ack_all(vec![0]).await.map(|_| ()), forbidden);
     // A permission for one group limits the token to that group, although `stream.subscribe` alone would allow every
     // group.
     let narrowed = perms(&["stream.subscribe:stream:*", "group.consume:group:*/mine"]);

@@ -85,7 +85,8 @@ pub(super) struct Claims {
     reserved: usize,
     waiting: VecDeque<Job>,
     waiting_bytes: usize,
-    current: Option<Claim>,
+    /// What the sink works on: one record, or those of one write to a file.
+    current: Vec<Claim>,
     /// Finished records whose leader has not answered yet, and the unused ones among them.
     unsettled: usize,
     returning: usize,
@@ -127,7 +128,7 @@ impl Claims {
         let uncovered = self.left.saturating_sub(unstarted as u64);
         let wanted = uncovered.min(self.expected).min(window.div_ceil(2) as u64) as usize;
         // Returning records count, so that later ones of their shard do not overtake them.
-        let in_hand = unstarted + usize::from(self.current.is_some()) + self.returning;
+        let in_hand = unstarted + self.current.len() + self.returning;
         let is_full = in_hand + wanted > window
             || self.is_paused
             || self.waiting_bytes >= MAX_WAITING_BYTES
@@ -157,29 +158,33 @@ impl Claims {
     pub(super) fn start_job(&mut self) -> Option<Job> {
         let job = self.waiting.pop_front()?;
         self.waiting_bytes -= job.record.payload.len();
-        self.current = Some(job.claim());
+        self.current.push(job.claim());
         self.left = self.left.saturating_sub(1);
         Some(job)
     }
 
+    /// The first current job.
     pub(super) fn current(&self) -> Option<Claim> {
-        self.current
+        self.current.first().copied()
     }
 
-    /// Does nothing if there is no current job.
-    pub(super) fn finish_job(&mut self, outcome: Outcome, took: Duration) {
-        let Some(claim) = self.current.take() else {
+    /// Ends the current jobs, if there are any. `took` is their time together.
+    pub(super) fn finish_jobs(&mut self, outcome: Outcome, took: Duration) {
+        let current = std::mem::take(&mut self.current);
+        let Some(each) = took.checked_div(current.len() as u32) else {
             return;
         };
-        self.streak += 1;
+        self.streak += current.len();
         let samples = self.streak.min(16) as u32;
-        self.pace = (self.pace * (samples - 1) + took) / samples;
-        if outcome == Outcome::Done {
-            self.failed.remove(&(claim.shard, claim.offset));
-        } else if matches!(outcome, Outcome::Failed(_)) && self.failed.len() < MAX_FAILED {
-            self.failed.insert((claim.shard, claim.offset));
+        self.pace = (self.pace * (samples - 1) + each) / samples;
+        for claim in current {
+            if outcome == Outcome::Done {
+                self.failed.remove(&(claim.shard, claim.offset));
+            } else if matches!(outcome, Outcome::Failed(_)) && self.failed.len() < MAX_FAILED {
+                self.failed.insert((claim.shard, claim.offset));
+            }
+            self.finish(claim, outcome);
         }
-        self.finish(claim, outcome);
     }
 
     /// Leaves the waiting records to other members if one has waited for `patience`. So only the current record's
@@ -254,7 +259,7 @@ impl Claims {
 
     /// Whether the worker may exit without leaving a claim behind.
     pub(super) fn is_over(&self) -> bool {
-        self.left == 0 && self.reserved == 0 && self.current.is_none() && self.unsettled == 0
+        self.left == 0 && self.reserved == 0 && self.current.is_empty() && self.unsettled == 0
     }
 
     pub(super) fn failures(&self) -> usize {
@@ -299,7 +304,7 @@ mod tests {
             }
             most = most.max(claims.waiting.len());
             claims.start_job().unwrap();
-            claims.finish_job(Outcome::Done, each);
+            claims.finish_jobs(Outcome::Done, each);
             assert_eq!(settle(claims), [Outcome::Done]);
         }
         most

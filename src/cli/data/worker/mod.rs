@@ -6,7 +6,7 @@
 //! Invariants:
 //! * A record is acknowledged only after it has left the pipe, or its command has succeeded.
 //! * No claim lapses while the worker runs and reaches the leader: it is extended, or given back early.
-//! * The records of one poll reach the sink in order, one at a time, which is all that an ordered group needs.
+//! * The records of one poll reach the sink in order, which is all that an ordered group needs.
 //! * The worker exits only when its polls are answered and its claims settled, or their leader has timed out.
 
 mod breaker;
@@ -134,7 +134,7 @@ impl Worker<'_> {
                 .get()
                 .is_some_and(|at| at.elapsed() >= PATIENCE)
             {
-                shared.with(|claims| claims.finish_job(Outcome::Unused, PATIENCE));
+                shared.with(|claims| claims.finish_jobs(Outcome::Unused, PATIENCE));
             }
         }
     }

@@ -4,7 +4,7 @@
 //! Members that share a pipe take turns, by a lock on it.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::FileTypeExt;
 use std::time::Duration;
@@ -21,8 +21,10 @@ enum Kind {
     Pipe,
     /// Some shells and runtimes connect programs with a pair of sockets.
     Socket,
-    /// A file or a terminal, which has a record as soon as it is written.
-    Other,
+    /// It has a record as soon as that is written, but may be paused for any time.
+    Terminal,
+    /// Also a device such as `/dev/null`.
+    File,
 }
 
 pub(super) struct Output {
@@ -38,17 +40,24 @@ impl Output {
             Kind::Pipe
         } else if file_type.is_socket() {
             Kind::Socket
+        } else if file.is_terminal() {
+            Kind::Terminal
         } else {
-            Kind::Other
+            Kind::File
         };
         let output = Self { file, kind };
         output.resize_pipe(PAGE_BYTES);
         Ok(output)
     }
 
+    /// Whether the output may take many records at once, since none of them can be lost unread.
+    pub(super) fn is_file(&self) -> bool {
+        self.kind == Kind::File
+    }
+
     /// Returns when all of `line` has been read. Fails with `BrokenPipe` if the reader goes away before that.
     pub(super) fn deliver(&self, line: &[u8]) -> io::Result<()> {
-        if self.kind == Kind::Other {
+        if matches!(self.kind, Kind::Terminal | Kind::File) {
             return self.write(line);
         }
         self.lock(libc::F_WRLCK)?;

@@ -1,13 +1,14 @@
 //! Tells the leaders what has become of a worker's claims, and extends the one that the sink works on.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use felix_uring_client::{Attempt, Connection, Fault, Outage, encode, request};
+use felix_uring_protocol::limits::MAX_ACKS_PER_REQUEST;
 use felix_uring_protocol::wire::client::ErrorCode;
 use felix_uring_protocol::wire::client::messages::{
-    CacheOk, GroupAck, GroupExtend, GroupExtended, GroupNack, GroupRelease,
+    CacheOk, GroupAck, GroupAckAll, GroupAcked, GroupExtend, GroupExtended, GroupNack, GroupRelease,
 };
 
 use super::claims::{Claim, Finished, Outcome, Retry};
@@ -15,8 +16,7 @@ use super::{TICK, Worker};
 
 /// Outcomes that one shard's leader has yet to confirm.
 struct Report {
-    /// By request id.
-    unanswered: BTreeMap<u64, Finished>,
+    unanswered: Vec<Finished>,
     /// False once a claim has turned out to be over.
     were_valid: bool,
 }
@@ -29,11 +29,11 @@ impl Worker<'_> {
             if let Err(fault) = Box::pin(self.adjust_retries(shard, &mut batch)).await {
                 self.shared.fail(fault);
             }
-            // The lowest goes last, because only an ack that moves the group's position waits for the disk, and because
-            // in an ordered group a release ends the claims of all later records.
+            // The lowest goes last, because in an ordered group a release ends the claims of all later records, and
+            // because of single acks only one that moves the group's position waits for the disk.
             batch.sort_by_key(|finished| Reverse(finished.claim.offset));
             let mut report = Report {
-                unanswered: (0..).zip(batch.iter().copied()).collect(),
+                unanswered: batch.clone(),
                 were_valid: true,
             };
             let send = async |broker: &Connection, _: &Outage| self.send(broker, &mut report).await;
@@ -50,26 +50,64 @@ impl Worker<'_> {
     }
 
     async fn send(&self, broker: &Connection, report: &mut Report) -> Attempt<()> {
+        match self.send_acks(broker, report).await {
+            // A leader before 0.8.0 takes only single acks.
+            Ok(()) | Err(Fault::Unsupported) => self.send_singles(broker, report).await,
+            Err(fault) => Err(fault),
+        }
+    }
+
+    /// A repeated ack does no harm, so after a fault all are sent again.
+    async fn send_acks(&self, broker: &Connection, report: &mut Report) -> Attempt<()> {
+        let is_done = |finished: &Finished| finished.outcome == Outcome::Done;
+        let done = report
+            .unanswered
+            .iter()
+            .rev()
+            .filter(|finished| is_done(finished));
+        let claims = Vec::from_iter(done.map(|finished| finished.claim));
+        for claims in claims.chunks(MAX_ACKS_PER_REQUEST) {
+            let request = request!(
+                self.client,
+                GroupAckAll {
+                    stream,
+                    shard: claims[0].shard,
+                    group: self.group.to_owned(),
+                    offsets: claims.iter().map(|claim| claim.offset).collect(),
+                    request_id: 0
+                }
+            );
+            let answer: GroupAcked = self.client.in_time(broker.call(encode(&request)?)).await?;
+            report.were_valid &= answer.refused.is_empty();
+        }
+        report.unanswered.retain(|finished| !is_done(finished));
+        Ok(())
+    }
+
+    async fn send_singles(&self, broker: &Connection, report: &mut Report) -> Attempt<()> {
         while !report.unanswered.is_empty() {
             // A refusal does not name its request, so after one the others go singly.
             let at_once = if report.were_valid { usize::MAX } else { 1 };
-            let requests = report
-                .unanswered
-                .iter()
-                .take(at_once)
-                .map(|(id, finished)| self.request_for(*finished, *id))
+            let requests = (report.unanswered.iter().take(at_once).zip(0..))
+                .map(|(finished, id)| self.request_for(*finished, id))
                 .collect::<Attempt<Vec<_>>>()?;
+            let mut answered = BTreeSet::new();
             let answers = broker.call_all(&requests, |answer: CacheOk| {
-                report.unanswered.remove(&answer.request_id);
+                answered.insert(answer.request_id);
             });
-            match self.client.in_time(answers).await {
+            let result = self.client.in_time(answers).await;
+            let mut ids = 0..;
+            report
+                .unanswered
+                .retain(|_| ids.next().is_some_and(|id| !answered.contains(&id)));
+            match result {
                 Err(fault) if is_claim_over(&fault) => {
                     report.were_valid = false;
                     if requests.len() == 1 {
-                        report.unanswered.pop_first();
+                        report.unanswered.remove(0);
                     }
                 }
-                answered => answered?,
+                result => result?,
             }
         }
         Ok(())

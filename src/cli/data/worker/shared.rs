@@ -101,6 +101,18 @@ impl Shared {
         }
     }
 
+    /// Adds waiting jobs to those that have started, until they have `max_bytes` of payload.
+    pub(super) fn start_more_jobs(&self, jobs: &mut Vec<Job>, max_bytes: usize) {
+        let mut claims = self.lock();
+        let mut bytes: usize = jobs.iter().map(|job| job.record.payload.len()).sum();
+        while bytes < max_bytes
+            && let Some(job) = claims.start_job()
+        {
+            bytes += job.record.payload.len();
+            jobs.push(job);
+        }
+    }
+
     pub(super) async fn next_finished(&self, shard: u32) -> Vec<Finished> {
         loop {
             let batch = self.lock().take_finished(shard);

@@ -1,4 +1,4 @@
-//! The thread that hands a worker's records, one at a time, to standard output or to a command.
+//! The thread that hands a worker's records to standard output or to a command: one at a time, except to a file.
 
 use std::io::ErrorKind;
 use std::os::fd::AsFd;
@@ -16,6 +16,8 @@ use crate::exit::output_error;
 
 /// Two polls of the most that a broker delivers at once.
 const PRINT_WINDOW: usize = 2000;
+/// The payload that a file gets in one write, if so much is waiting.
+const FILE_WRITE_BYTES: usize = 256 << 10;
 /// How much later than its command the worker may learn of a signal to both.
 const SIGNAL_DELAY: Duration = Duration::from_secs(1);
 
@@ -44,21 +46,27 @@ impl Sink {
     pub(super) fn run(&self, shared: &Shared) {
         match self {
             Self::Print(output, format) => loop {
-                let job = shared.next_job();
+                let mut jobs = vec![shared.next_job()];
+                if output.is_file() {
+                    shared.start_more_jobs(&mut jobs, FILE_WRITE_BYTES);
+                }
                 let began = Instant::now();
-                let outcome = print(shared, output, *format, &job.record);
-                shared.with(|claims| claims.finish_job(outcome, began.elapsed()));
+                let outcome = print(shared, output, *format, &jobs);
+                shared.with(|claims| claims.finish_jobs(outcome, began.elapsed()));
             },
             Self::Exec(exec) => run_commands(shared, exec),
         }
     }
 }
 
-fn print(shared: &Shared, output: &Output, format: Format, record: &Record) -> Outcome {
-    let mut line = Vec::with_capacity(record.payload.len() + 1);
-    match format
-        .write_line(&mut line, record)
-        .and_then(|()| output.deliver(&line))
+fn print(shared: &Shared, output: &Output, format: Format, jobs: &[Job]) -> Outcome {
+    let bytes = jobs.iter().map(|job| job.record.payload.len() + 1).sum();
+    let mut lines = Vec::with_capacity(bytes);
+    let write_line = |job: &Job| format.write_line(&mut lines, &job.record);
+    match jobs
+        .iter()
+        .try_for_each(write_line)
+        .and_then(|()| output.deliver(&lines))
     {
         Ok(()) => return Outcome::Done,
         Err(error) if error.kind() == ErrorKind::BrokenPipe => shared.stop(),
@@ -100,7 +108,7 @@ fn run_commands(shared: &Shared, exec: &Exec) {
         shared.with(|claims| {
             claims.is_paused = breaker.is_open();
             claims.retries_at = retries_at;
-            claims.finish_job(outcome, began.elapsed());
+            claims.finish_jobs(outcome, began.elapsed());
         });
         if breaker.is_open() {
             std::thread::sleep(PROBE_PAUSE);

@@ -15,13 +15,14 @@ use felix_uring_machines::group::{
     Delivered, GroupOp, GroupRefusal, GroupReply, Member, Poll, Probe, SeekTo,
 };
 use felix_uring_protocol::limits::{
-    MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES, USUAL_ANSWER_BYTES,
+    MAX_ACKS_PER_REQUEST, MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES, USUAL_ANSWER_BYTES,
 };
 use felix_uring_protocol::wire::client::messages::{
-    CacheOk, GroupDeadLetterList, GroupDefaults, GroupDefaultsView, GroupDeleted, GroupExtended,
-    GroupInfo, GroupList, GroupPage, GroupPosition, GroupRecord, GroupRecords, StartAt,
+    CacheOk, GroupAcked, GroupDeadLetterList, GroupDefaults, GroupDefaultsView, GroupDeleted,
+    GroupExtended, GroupInfo, GroupList, GroupPage, GroupPosition, GroupRecord, GroupRecords,
+    StartAt,
 };
-use felix_uring_protocol::wire::client::{Answer, Blob, Features, Refusal, Request};
+use felix_uring_protocol::wire::client::{Answer, Blob, ErrorCode, Features, Refusal, Request};
 
 use super::Clients;
 use super::answers::Parked;
@@ -82,6 +83,12 @@ impl Parsed {
             Request::GroupAck(m) => {
                 parsed!(m, GroupConsume, GroupOp::Ack { offset: m.offset })
             }
+            Request::GroupAckAll(m) if m.offsets.len() > MAX_ACKS_PER_REQUEST => {
+                let why =
+                    format!("a request may acknowledge at most {MAX_ACKS_PER_REQUEST} records");
+                return Err(Refusal::new(ErrorCode::LimitExceeded, why));
+            }
+            Request::GroupAckAll(m) => parsed!(m, GroupConsume, GroupOp::AckAll(m.offsets)),
             Request::GroupNack(m) => {
                 let op = GroupOp::Nack {
                     offset: m.offset,
@@ -376,6 +383,10 @@ fn answer_of(client: &ClientGroup, reply: GroupReply) -> Answer {
             })
         }
         GroupReply::Settled => CacheOk { request_id }.into(),
+        GroupReply::Acked { refused } => Answer::from(GroupAcked {
+            refused,
+            request_id,
+        }),
         GroupReply::Extended { visible } => Answer::from(GroupExtended {
             visible_ms: visible.as_millis() as u64,
             request_id,

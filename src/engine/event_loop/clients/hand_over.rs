@@ -130,6 +130,7 @@ fn shard_at_leader<'r>(routes: &'r RouteTable, message: &ToBroker) -> Option<&'r
         Request::GroupList(m) => numbered!(m),
         Request::GroupRelease(m) => numbered!(m),
         Request::GroupSkip(m) => numbered!(m),
+        Request::GroupAckAll(m) => numbered!(m),
         Request::GroupStatus(m) => numbered!(m),
         Request::TrimBefore(m) => numbered!(m),
         Request::Trim(m) => numbered!(m),

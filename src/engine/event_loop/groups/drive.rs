@@ -43,6 +43,12 @@ impl Groups {
                 while let Some(notice) = machine.poll_notice() {
                     tracing::warn!(%shard, %group, "{notice}");
                 }
+                if running.ahead.kept_bytes() > 0 {
+                    let share_bytes = MAX_KEPT_BYTES / self.running.total();
+                    self.kept_bytes -= running.ahead.kept_bytes();
+                    (running.ahead).release(machine.first_undelivered(), share_bytes);
+                    self.kept_bytes += running.ahead.kept_bytes();
+                }
                 let (at, timer) = (machine.next_deadline(), || Timer::Group(key.clone()));
                 cx.timers.arm(&mut running.alarm, at, timer);
                 let wanted = machine.wakes_at_base();
@@ -68,15 +74,12 @@ impl Groups {
                 }
                 GroupAction::Read { from, .. } => {
                     let wanted = machine.records_wanted();
-                    self.kept_bytes -= running.ahead.kept_bytes();
-                    let kept = running.ahead.take(cx.mono, from, wanted);
-                    self.kept_bytes += running.ahead.kept_bytes();
-                    if let Some(batch) = kept {
+                    if let Some(batch) = running.ahead.take(cx.mono, from, wanted) {
                         deliver(machine, cx.mono, batch);
                         continue;
                     }
                     let share_bytes = MAX_KEPT_BYTES / self.running.total();
-                    let are_new = machine.is_undelivered(from);
+                    let are_new = from >= machine.first_undelivered();
                     let work = Work::Read(ReadRequest::Batch {
                         from,
                         max_bytes: running.ahead.read_bytes(wanted, are_new, share_bytes),

@@ -1,13 +1,16 @@
 //! Sizes a group's reads of its stream, so that a poll costs what it hands out.
 //!
 //! From memory, a read takes only the records that the poll wants. A read from the disk has a high fixed cost, so it grows
-//! while the group keeps polling, and the group keeps what is left over for its next polls.
+//! while the group keeps polling, and the group keeps what is left over for its next polls. A large read is also kept until it
+//! is handed out, because its poll may first have to get room for the answer, and then asks again.
 //!
 //! Bound: [`MAX_KEPT_BYTES`], of which each group in memory gets an equal share.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use felix_uring_machines::MonoTime;
+use felix_uring_protocol::limits::USUAL_ANSWER_BYTES;
 use storage_uring::ReadBatch;
 
 /// The records that all groups of a core have read ahead.
@@ -51,14 +54,25 @@ impl ReadAhead {
     /// At most `wanted` records from `from` on, if they are kept.
     pub(super) fn take(&mut self, now: MonoTime, from: u64, wanted: usize) -> Option<ReadBatch> {
         self.used_at = now;
-        if !(self.kept.first_offset..self.kept.next_offset).contains(&from) {
-            return None;
-        }
-        let batch = self.kept.slice(from, wanted);
-        if batch.next_offset == self.kept.next_offset {
+        let is_kept = (self.kept.first_offset..self.kept.next_offset).contains(&from);
+        is_kept.then(|| self.kept.slice(from, wanted))
+    }
+
+    /// Frees the records below `undelivered` if no others are kept, or if the group holds more than its share.
+    pub(super) fn release(&mut self, undelivered: u64, share_bytes: usize) {
+        let left = self.kept.next_offset.saturating_sub(undelivered);
+        if left == 0 {
             self.drop_kept();
+        } else if self.kept_bytes > share_bytes && 2 * left <= self.kept.records.len() as u64 {
+            self.kept = self.kept.slice(undelivered, usize::MAX);
+            // Slices would hold on to the buffer of the whole read.
+            let labels = self.kept.stamps.iter_mut().map(|stamp| &mut stamp.label);
+            for bytes in self.kept.records.iter_mut().chain(labels) {
+                *bytes = Bytes::copy_from_slice(bytes);
+            }
+            let sizes = self.kept.records.iter().map(Bytes::len);
+            self.kept_bytes = sizes.map(|size| size + RECORD_OVERHEAD_BYTES).sum();
         }
-        Some(batch)
     }
 
     /// The byte limit of a read for `wanted` records. Redeliveries are scattered, so nothing is read beyond them.
@@ -78,7 +92,7 @@ impl ReadAhead {
         bytes
     }
 
-    /// Returns the first `wanted` records of a read. Keeps the others if they fit into `room_bytes`.
+    /// Returns the first `wanted` records of a read. Keeps the read if it may be needed again, and fits into `room_bytes`.
     pub(super) fn on_read(
         &mut self,
         batch: ReadBatch,
@@ -88,11 +102,11 @@ impl ReadAhead {
         let count = batch.records.len();
         let payload_bytes: usize = batch.records.iter().map(|record| record.len()).sum();
         self.record_bytes = payload_bytes.div_ceil(count.max(1));
-        if count <= wanted {
+        let bytes = payload_bytes + count * RECORD_OVERHEAD_BYTES;
+        if count <= wanted && bytes <= USUAL_ANSWER_BYTES {
             return batch;
         }
         let first = batch.slice(batch.first_offset, wanted);
-        let bytes = payload_bytes + count * RECORD_OVERHEAD_BYTES;
         let follows_kept = batch.next_offset > self.kept.next_offset;
         if follows_kept && bytes <= room_bytes + self.kept_bytes {
             self.kept = batch;
@@ -116,8 +130,6 @@ impl ReadAhead {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
 
     const RECORD_BYTES: usize = 100;
@@ -151,6 +163,7 @@ mod tests {
                 assert_eq!(record.trim_ascii(), offset.to_string().as_bytes());
             }
             from = batch.next_offset;
+            ahead.release(from, share_bytes);
             cost.most_kept_bytes = cost.most_kept_bytes.max(ahead.kept_bytes());
             now = now + pause;
             ahead.expire(now);
@@ -165,6 +178,27 @@ mod tests {
             assert!(cost.reads < 30, "{wanted}: {} reads", cost.reads);
             assert!(cost.records < 111_000, "{wanted}: {} records", cost.records);
         }
+    }
+
+    #[test]
+    fn a_large_read_is_kept_until_it_is_handed_out() {
+        let (mut ahead, now) = (ReadAhead::default(), MonoTime::ZERO);
+        let read = ReadBatch {
+            records: vec![Bytes::from_static(&[7; RECORD_BYTES]); 1000],
+            next_offset: 1000,
+            ..ReadBatch::empty_at(0)
+        };
+        ahead.on_read(read.clone(), 1000, MAX_KEPT_BYTES);
+        ahead.release(0, 0);
+        assert_eq!(ahead.take(now, 0, 1000), Some(read.clone()));
+        ahead.release(990, 0);
+        assert_eq!(
+            ahead.kept_bytes(),
+            10 * (RECORD_BYTES + RECORD_OVERHEAD_BYTES)
+        );
+        assert_eq!(ahead.take(now, 990, 1000), Some(read.slice(990, 10)));
+        ahead.release(1000, 0);
+        assert_eq!(ahead.kept_bytes(), 0);
     }
 
     #[test]

@@ -8,7 +8,9 @@ use std::borrow::Cow;
 use serde::{Deserialize, Serialize};
 
 use super::blob::Blob;
-use super::extensions::{ClockReading, DiskHolder, GroupDefaultsView, GroupPage, LogStartView};
+use super::extensions::{
+    ClockReading, DiskHolder, GroupAcked, GroupDefaultsView, GroupPage, LogStartView,
+};
 use super::group_status::GroupStatusView;
 use super::inspect::{ShardInspectInfo, SubscriptionsListInfo};
 use super::messages::{message, message_enum};
@@ -396,6 +398,7 @@ message_enum! {
         TrimOk,
         GroupPage,
         GroupDefaultsView,
+        GroupAcked,
         GroupStatusView,
         LogStartView,
         ClockReading,

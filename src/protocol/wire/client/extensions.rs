@@ -101,6 +101,25 @@ impl GroupRelease {
 }
 
 message! {
+    /// Acknowledges several records, as a `group_ack` for each would in ascending order.
+    extension scoped "felix-uring.group_ack_all" GroupAckAll {
+        stream: String,
+        shard: u32,
+        group: String,
+        offsets: Vec<u64>,
+        request_id: u64,
+    }
+}
+
+message! {
+    /// The answer to [`GroupAckAll`]. `refused` has the offsets whose claims had ended; all others are acknowledged.
+    "felix-uring.group_acked" GroupAcked {
+        refused: Vec<u64>,
+        request_id: u64,
+    }
+}
+
+message! {
     /// Finishes a record without delivering it. `group_discard` does that only
     /// for a dead letter, so that a late one cannot remove a record that was redriven meanwhile.
     extension scoped "felix-uring.group_skip" GroupSkip {

@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use super::blob::Blob;
 use super::extensions::{
-    ClockRequest, GroupDefaults, GroupList, GroupProbe, GroupRelease, GroupSkip, LogStart, Trim,
+    ClockRequest, GroupAckAll, GroupDefaults, GroupList, GroupProbe, GroupRelease, GroupSkip,
+    LogStart, Trim,
 };
 use super::group_status::GroupStatus;
 use super::inspect::{ShardInspect, SubscriptionsList};
@@ -448,6 +449,7 @@ message_enum! {
         GroupList,
         GroupRelease,
         GroupSkip,
+        GroupAckAll,
         GroupProbe,
         GroupDefaults,
         GroupStatus,
