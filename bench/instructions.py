@@ -30,6 +30,10 @@ BUDGETS = {
     "single-read": 11_600,
     "group": 85_000,
     "group-backlog": 85_000,
+    "job": 7_500,
+    "replay": 1_550,
+    "get": 12_500,
+    "put": 15_500,
 }
 # The most that a poll may cost behind a backlog, as a multiple of one at the end of the log.
 BACKLOG_FACTOR = 1.3
@@ -46,6 +50,7 @@ STEPS = [
 ]
 SINGLE_STEPS = ["ingress_forwards", "leader_appends", "leader_commits", "ingress_acknowledges", "other"]
 GROUP_STEPS = ["group_polls", "group_acks"]
+READ_STEPS = ["serves"]
 STEP_FUNCTION = re.compile(r"fn=felix_uring_sim::profile::step_(\w+)")
 
 
@@ -62,8 +67,10 @@ def inclusive_costs(profile: Path) -> Counter[str]:
 
 
 def steps_of(scene: str) -> list[str]:
-    if scene.startswith("group"):
+    if scene.startswith(("group", "job")):
         return GROUP_STEPS
+    if scene in ("replay", "get", "put"):
+        return READ_STEPS
     return SINGLE_STEPS if scene.startswith("single") else STEPS
 
 
@@ -128,7 +135,7 @@ def main() -> int:
         counted = pool.map(lambda scene: count(options.sim.resolve(), scene, directory), scenes)
         counts = dict(zip(scenes, counted, strict=True))
 
-    for steps in (STEPS, SINGLE_STEPS, GROUP_STEPS):
+    for steps in (STEPS, SINGLE_STEPS, GROUP_STEPS, READ_STEPS):
         if table := {scene: costs for scene, costs in counts.items() if steps_of(scene) == steps}:
             print_table(table)
     if platform.machine() != "x86_64":

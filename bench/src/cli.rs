@@ -155,10 +155,13 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
         let serve = ["felix-uring", "serve"].map(OsString::from);
         return felix_uring_cli::run(serve.into_iter().chain(args.into_iter().skip(2)));
     }
-    // Likewise, `broker-cluster` runs `felix-uring cluster`, with which `failover` moves shards.
-    if args.get(1).is_some_and(|arg| arg == "broker-cluster") {
-        let cluster = ["felix-uring", "cluster"].map(OsString::from);
-        return felix_uring_cli::run(cluster.into_iter().chain(args.into_iter().skip(2)));
+    // Likewise, `failover` moves shards with `felix-uring cluster`, and `peers` replays with `felix-uring consume`.
+    let own = args
+        .get(1)
+        .and_then(|arg| arg.to_str()?.strip_prefix("broker-"));
+    if let Some(command @ ("cluster" | "consume")) = own {
+        let command = ["felix-uring", command].map(OsString::from);
+        return felix_uring_cli::run(command.into_iter().chain(args.into_iter().skip(2)));
     }
     let has_no_arguments = args.len() == 1;
     let cli = match parse_and_record(with_default(args)) {

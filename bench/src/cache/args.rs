@@ -117,7 +117,7 @@ pub(crate) struct Mix {
 }
 
 impl Mix {
-    fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut mix = Self::default();
         for part in text.split(',') {
             let (name, share) = part.split_once('=').ok_or("write it like get=80,put=20")?;

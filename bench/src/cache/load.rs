@@ -13,6 +13,7 @@ use super::RunOutcome;
 use super::args::CacheArgs;
 use super::check::value_of;
 use super::session::{CachePlan, Reply, Session, connect};
+use crate::cpu::{process_cpu_seconds_of, thread_cpu_seconds};
 use crate::interrupt;
 use crate::meter::Latency;
 
@@ -37,6 +38,9 @@ pub(crate) struct Measured {
     pub delete: Latency,
     pub add: Latency,
     pub operations: u64,
+    /// CPU seconds in the measured time.
+    pub brokers_cpu_s: f64,
+    pub load_cpu_s: f64,
     /// Requests that were answered with an error.
     pub refused: u64,
     /// When each operation ended, and its latency. Kept only with `--compaction`.
@@ -247,6 +251,7 @@ pub(super) async fn run(
     args: &CacheArgs,
     plans: &[CachePlan],
     shared: &Rc<RefCell<RunOutcome>>,
+    pids: &[u32],
 ) -> Result<()> {
     let mut connections = Vec::new();
     for plan in plans.iter().cycle().take(args.connections) {
@@ -260,7 +265,7 @@ pub(super) async fn run(
         let connection = &connections[index % args.connections];
         sessions.push(Session::open(&plans[0], connection).await?);
     }
-    let barrier = Rc::new(tokio::sync::Barrier::new(args.in_flight));
+    let barrier = Rc::new(tokio::sync::Barrier::new(args.in_flight + 1));
     let begun = Rc::new(std::cell::OnceCell::new());
     let (warmup, duration) = (args.warmup, args.duration);
     let mut workers = Vec::new();
@@ -287,8 +292,31 @@ pub(super) async fn run(
             anyhow::Ok(())
         }));
     }
+    barrier.wait().await;
+    let measure_from = *begun.get_or_init(Instant::now) + warmup;
+    let pids = pids.to_vec();
+    let shared = Rc::clone(shared);
+    let sampler = spawn_local(async move {
+        let brokers_cpu_s = || {
+            pids.iter()
+                .filter_map(|pid| process_cpu_seconds_of(*pid))
+                .sum::<f64>()
+        };
+        tokio::time::sleep_until(measure_from.into()).await;
+        let (brokers_s, load_s) = (brokers_cpu_s(), thread_cpu_seconds());
+        tokio::time::sleep_until((measure_from + duration).into()).await;
+        let measured = &mut shared.borrow_mut().measured;
+        measured.brokers_cpu_s = brokers_cpu_s() - brokers_s;
+        measured.load_cpu_s = thread_cpu_seconds() - load_s;
+    });
     for worker in workers {
         worker.await??;
+    }
+    // After an early end, the measured time is still running.
+    if Instant::now() < measure_from + duration {
+        sampler.abort();
+    } else {
+        sampler.await?;
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ mod report;
 pub(crate) mod session;
 mod watchers;
 
-pub(crate) use args::CacheArgs;
+pub(crate) use args::{CacheArgs, Mix};
 pub(crate) use check::CacheVerify;
 pub(crate) use puts::read_back as read_back_puts;
 pub(crate) use report::CacheReport;
@@ -21,14 +21,14 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use felix_uring_cli::{CommandError, Exit};
 use felix_uring_protocol::wire::client::messages::OwnedKind;
 use felix_uring_server::local_cluster::{Cluster, ShardedSpec};
 
 use crate::client::{ReadPlan, Target};
 use crate::cpu::{CpuPlan, plan_cpus, resident_bytes, thread_cpu_seconds, usable_cpus};
-use crate::forward::{OWN_STREAM, load_failed, metric, spec_of_own, stop_cleanly};
+use crate::forward::{OWN_STREAM, choose_program, load_failed, metric, spec_of_own, stop_cleanly};
 use crate::interrupt;
 use crate::meter::Latency;
 use crate::place::random_u64;
@@ -96,7 +96,9 @@ pub(crate) fn run_cache_on(
     let plans: Vec<_> = targets.iter().map(plan_of).collect();
     let cpus = CpuPlan::without_brokers();
     interrupt::watch()?;
-    let outcome = block_on_cpu(cpus.client, async || drive(args, &plans, &plans[0]).await);
+    let outcome = block_on_cpu(cpus.client, async || {
+        drive(args, &plans, &plans[0], Vec::new()).await
+    });
     if let Err(error) = block_on(load::delete_keys(&plans[0], args.keys)) {
         eprintln!("felix-bench: warning: keys that begin with {key_prefix} may remain: {error:#}");
     }
@@ -144,14 +146,18 @@ fn on_own_cluster(
     plan: &CpuPlan,
     dir: &Path,
 ) -> Result<WithCluster<CacheReport>> {
-    let mut cluster = start(args, plan, dir)?;
+    let mut cluster = start(args, None, plan, dir)?;
     // Broker 1 leads shard 0, or broker 0 if it is the only broker.
     let owner = usize::from(cluster.nodes().len() > 1);
     let entry = CachePlan::of(&cluster, if args.direct { owner } else { 0 })?;
     let other = CachePlan::of(&cluster, owner)?;
     let rss_before_bytes = resident_bytes(cluster.node(owner).pid());
     let entries = std::slice::from_ref(&entry);
-    let run = || block_on_cpu(plan.client, async || drive(args, entries, &other).await);
+    let run = || {
+        block_on_cpu(plan.client, async || {
+            drive(args, entries, &other, Vec::new()).await
+        })
+    };
     let (outcome, spans) = match args.compaction {
         true => passes::watch(cluster.node(owner).admin_addr(), run),
         false => (run(), Vec::new()),
@@ -177,6 +183,31 @@ fn on_own_cluster(
         report::make(args, outcome, describe_host(dir, plan)),
         facts,
     ))
+}
+
+/// The mixed load without probes, on brokers of `program` or of this tool. Fails unless every answer was right.
+pub(crate) fn one_round(
+    args: &CacheArgs,
+    program: Option<&Path>,
+    plan: &CpuPlan,
+    dir: &Path,
+) -> Result<Measured> {
+    let mut cluster = start(args, program, plan, dir)?;
+    let entry = [CachePlan::of(&cluster, 0)?];
+    let pids = Vec::from_iter(cluster.nodes().iter().filter_map(|node| node.pid()));
+    let outcome = block_on_cpu(plan.client, async || {
+        drive(args, &entry, &entry[0], pids).await
+    })?;
+    stop_cleanly(&mut cluster)?;
+    let faults = outcome.warnings().into_iter().chain(outcome.first_refusal);
+    let faults = Vec::from_iter(faults).join("; ");
+    ensure!(faults.is_empty(), faults);
+    ensure!(
+        outcome.verify.is_clean(),
+        "wrong answers: {:?}",
+        outcome.verify
+    );
+    Ok(outcome.measured)
 }
 
 fn memory_of(cluster: &Cluster, owner: usize, rss_before_bytes: u64) -> Result<CacheMemory> {
@@ -216,8 +247,9 @@ fn reopen(
     })
 }
 
-fn start(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<Cluster> {
+fn start(args: &CacheArgs, program: Option<&Path>, plan: &CpuPlan, dir: &Path) -> Result<Cluster> {
     let (mut spec, owners) = spec_of_own(dir, plan, usize::from(args.brokers))?;
+    choose_program(&mut spec, program)?;
     spec.cores_per_node = usize::from(args.cores_per_broker);
     spec.extra_args = args.serve.serve_flags.clone();
     spec.caches = vec![ShardedSpec::new(OWN_STREAM, args.shards).led_by(&owners)];
@@ -255,13 +287,19 @@ impl RunOutcome {
     }
 }
 
-async fn drive(args: &CacheArgs, entry: &[CachePlan], other: &CachePlan) -> Result<RunOutcome> {
+/// `pids` are the brokers whose CPU time is measured.
+async fn drive(
+    args: &CacheArgs,
+    entry: &[CachePlan],
+    other: &CachePlan,
+    pids: Vec<u32>,
+) -> Result<RunOutcome> {
     let shared = Rc::new(RefCell::new(RunOutcome {
         keys: vec![Default::default(); args.keys],
         ..RunOutcome::default()
     }));
     let cpu_before = thread_cpu_seconds();
-    load::run(args, entry, &shared).await?;
+    load::run(args, entry, &shared, &pids).await?;
     shared.borrow_mut().client_cpu_s = thread_cpu_seconds() - cpu_before;
     // Read the keys back through broker `other`: any broker must return them, not just the one that took the load.
     let read_back = async {

@@ -73,7 +73,7 @@ struct PutsRound {
 }
 
 pub(super) fn run(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<PutsReport> {
-    let mut destination = Destination::of_own(start(args, plan, dir)?, 0, 1)?;
+    let mut destination = Destination::of_own(start(args, None, plan, dir)?, 0, 1)?;
     let run = random_u64();
     let mut kinds = [Protocol::Felix, Protocol::Puts, Protocol::PutsIf]
         .map(|it| (it(destination.names.clone()), Vec::new()));

@@ -89,7 +89,7 @@ pub(super) fn run(
     plan: &CpuPlan,
     dir: &Path,
 ) -> Result<WatchersReport> {
-    let mut cluster = start(args, plan, dir)?;
+    let mut cluster = start(args, None, plan, dir)?;
     let owner = cluster.nodes().len() - 1;
     let (at, pid) = (CachePlan::of(&cluster, owner)?, cluster.node(owner).pid());
     let report = block_on_cpu(plan.client, async || {

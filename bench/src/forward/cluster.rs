@@ -72,6 +72,19 @@ pub(crate) fn spec_of_own(
     Ok((spec, owners))
 }
 
+/// Runs the brokers from `program`, if one is given.
+pub(crate) fn choose_program(spec: &mut ClusterSpec, program: Option<&Path>) -> Result<()> {
+    if let Some(program) = program {
+        ensure!(
+            program.is_file(),
+            "the broker program {}: no such file",
+            program.display()
+        );
+        spec.program = BrokerProgram::serve_of(std::path::absolute(program)?);
+    }
+    Ok(())
+}
+
 fn has_repeats(cpus: &[usize]) -> bool {
     (0..cpus.len()).any(|at| cpus[..at].contains(&cpus[at]))
 }
@@ -197,19 +210,12 @@ impl Destination {
         Self::launch(args, spec, (0..args.brokers.into()).collect())
     }
 
-    pub(super) fn start_placed(args: &ForwardArgs, dir: &Path, placed: &Placement) -> Result<Self> {
+    pub(crate) fn start_placed(args: &ForwardArgs, dir: &Path, placed: &Placement) -> Result<Self> {
         let (mut spec, owners) = spec_of_own(dir, &placed.plan, args.brokers.into())?;
         // `spec.cpus` has one CPU list per broker, and each broker keeps its helper threads off the other lists. An
         // extra list therefore keeps all helper threads off `placed.reserved`.
         spec.cpus.push(placed.reserved.clone());
-        if let Some(program) = &args.broker_program {
-            ensure!(
-                program.is_file(),
-                "the broker program {}: no such file",
-                program.display()
-            );
-            spec.program = BrokerProgram::serve_of(std::path::absolute(program)?);
-        }
+        choose_program(&mut spec, args.broker_program.as_deref())?;
         Self::launch(args, spec, owners)
     }
 

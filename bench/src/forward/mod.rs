@@ -24,7 +24,7 @@ pub(crate) use accounts::metric;
 pub(crate) use args::{Ack, BROKER_SPIN_US, Durability, ForwardArgs, Verify, broker_spin_us};
 pub(crate) use beside::{BesideArgs, run_beside};
 pub(crate) use bottleneck::Bottleneck;
-pub(crate) use cluster::{Destination, keys_for, spec_of_own};
+pub(crate) use cluster::{Destination, choose_program, keys_for, spec_of_own};
 pub(crate) use cluster::{OWN_STREAM, manage, stop_cleanly};
 pub(crate) use drive::{Edge, drive};
 pub(crate) use path::{PathProbe, PathSample, one_outstanding};

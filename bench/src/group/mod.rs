@@ -14,14 +14,14 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use felix_uring_cli::{CommandError, Exit};
 use felix_uring_protocol::wire::client::messages::OwnedKind;
-use felix_uring_server::local_cluster::{BrokerProgram, Cluster, ShardedSpec};
+use felix_uring_server::local_cluster::{Cluster, ShardedSpec};
 
 use crate::client::{ReadPlan, fetch_width};
 use crate::cpu::{CpuPlan, cpu_seconds, plan_cpus, usable_cpus};
-use crate::forward::{OWN_STREAM, load_failed, spec_of_own, stop_cleanly};
+use crate::forward::{OWN_STREAM, choose_program, load_failed, spec_of_own, stop_cleanly};
 use crate::interrupt;
 use crate::remote::{Remote, RemoteArgs};
 use crate::report::{BrokerFacts, WithCluster, describe_host};
@@ -66,11 +66,7 @@ pub(crate) fn on_own_cluster(args: &GroupArgs) -> Result<WithCluster<GroupReport
 fn start(args: &GroupArgs, cpus: &CpuPlan, dir: &Path) -> Result<Cluster> {
     let brokers = usize::from(args.replicas);
     let (mut spec, _) = spec_of_own(dir, cpus, brokers)?;
-    if let Some(program) = &args.broker_program {
-        let name = program.display();
-        ensure!(program.is_file(), "the broker program {name}: no such file");
-        spec.program = BrokerProgram::serve_of(std::path::absolute(program)?);
-    }
+    choose_program(&mut spec, args.broker_program.as_deref())?;
     spec.cores_per_node = args.cores_per_broker.into();
     spec.extra_args = args.serve.serve_flags.clone();
     spec.streams = vec![ShardedSpec {

@@ -23,17 +23,20 @@ use crate::sys;
 
 const INPUT_BYTES: usize = 256 << 10;
 
-struct Connection {
+pub(super) struct Connection {
     peer: Peer,
     socket: TcpStream,
     tls: Option<Session>,
     input: Vec<u8>,
     filled: usize,
-    output: BytesMut,
+    pub output: BytesMut,
+    /// The elements that are yet to come of the arrays that have begun.
+    due: usize,
+    arrays: u64,
 }
 
 impl Connection {
-    fn open(server: &Server, index: usize) -> Result<Self> {
+    pub(super) fn open(server: &Server, index: usize) -> Result<Self> {
         let peer = server.peer;
         let mut socket = TcpStream::connect(server.addr)?;
         socket.set_nodelay(true)?;
@@ -47,11 +50,13 @@ impl Connection {
             input: vec![0; INPUT_BYTES],
             filled: 0,
             output: peer.hello(index).as_str().into(),
+            due: 0,
+            arrays: 0,
         })
     }
 
     /// Writes as much as the socket accepts, and returns the events to poll for.
-    fn flush(&mut self) -> Result<libc::pollfd> {
+    pub(super) fn flush(&mut self) -> Result<libc::pollfd> {
         if let Some(tls) = &mut self.tls {
             tls.write(&mut self.socket, &self.output)?;
             self.output.clear();
@@ -68,7 +73,7 @@ impl Connection {
         Ok(interest)
     }
 
-    fn receive(&mut self, mut on_reply: impl FnMut(&[u8])) -> Result<()> {
+    pub(super) fn receive(&mut self, mut on_reply: impl FnMut(&[u8])) -> Result<()> {
         let room = &mut self.input[self.filled..];
         let read = match &mut self.tls {
             Some(tls) => tls.read(&mut self.socket, room),
@@ -81,16 +86,25 @@ impl Connection {
         }
         let mut rest = &self.input[..self.filled];
         while let Some(message) = self.peer.next(&mut rest)? {
+            let is_of_array = self.due > 0 || matches!(message, Incoming::Array(_));
+            self.due = self.due.saturating_sub(1);
             match message {
                 Incoming::Reply(body) => on_reply(body),
+                Incoming::Array(length) => self.due += length,
                 Incoming::Ping => self.output.extend_from_slice(b"PONG\r\n"),
                 Incoming::Notice => {}
             }
+            self.arrays += u64::from(is_of_array && self.due == 0);
         }
         let left = rest.len();
         self.input.copy_within(self.filled - left..self.filled, 0);
         self.filled = left;
         Ok(())
+    }
+
+    /// How many replies that are arrays have arrived whole.
+    pub(super) fn arrays(&self) -> u64 {
+        self.arrays
     }
 }
 
@@ -124,24 +138,69 @@ struct Writer {
     batches: VecDeque<(u64, u64)>,
 }
 
-/// Runs the workload on the calling thread, and checks that the server holds what it acknowledged.
-pub(super) fn run(server: &Server, args: &ForwardArgs, keys: KeyArgs) -> Result<Sample> {
+/// What the requests of a load do. Gets and puts are only for Redis, and take the load's shards as their keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Operation {
+    Append,
+    Put,
+    Get,
+}
+
+impl Operation {
+    /// The part of a request that precedes its record or value, or all of a get.
+    fn header(self, peer: Peer, conn: usize, key: u32, bytes: usize) -> String {
+        let name = format!("k{key}");
+        let name = format!("${}\r\n{name}\r\n", name.len());
+        match self {
+            Self::Append => peer.append_header(conn, key, bytes),
+            Self::Put => format!("*3\r\n$3\r\nSET\r\n{name}${bytes}\r\n"),
+            Self::Get => format!("*2\r\n$3\r\nGET\r\n{name}"),
+        }
+    }
+}
+
+/// Gives each of the keys a value, so that no get misses.
+fn fill_keys(server: &Server, args: &ForwardArgs, maker: &RecordMaker) -> Result<()> {
+    let mut conn = Connection::open(server, 0)?;
+    for key in 0..args.shards {
+        let header = Operation::Put.header(server.peer, 0, key, maker.payload_bytes());
+        conn.output.extend_from_slice(header.as_bytes());
+        maker.put(&mut conn.output, 0, 0, key.into());
+        conn.output.extend_from_slice(b"\r\n");
+    }
+    let deadline = Instant::now() + args.request_timeout;
+    let mut answered = 0;
+    while answered < args.shards {
+        ensure!(Instant::now() < deadline, "no answer in time");
+        sys::wait(&mut [conn.flush()?], deadline);
+        conn.receive(|_| answered += 1)?;
+    }
+    Ok(())
+}
+
+/// Runs the workload on the calling thread, and checks that the server holds the appends that it acknowledged.
+pub(super) fn run(
+    server: &Server,
+    args: &ForwardArgs,
+    keys: KeyArgs,
+    operation: Operation,
+) -> Result<Sample> {
     let (batch, maker) = (
         u64::from(args.batch),
         RecordMaker::new(random_u64(), args.payload_bytes as usize),
     );
-    // Called only for its side effect: it creates the streams on NATS.
-    stored(server, args.shards, args.request_timeout)?;
+    if operation == Operation::Append {
+        // Called only for its side effect: it creates the streams on NATS.
+        stored(server, args.shards, args.request_timeout)?;
+    } else {
+        fill_keys(server, args, &maker)?;
+    }
     let mut streams = ShardDraw::new(&Vec::from_iter(0..args.shards), keys, 0);
     let (mut writers, mut sockets) = (Vec::new(), Vec::new());
     for index in 0..args.connections.into() {
         let mut conn = Connection::open(server, index)?;
         sockets.push(conn.flush()?);
-        let header = |stream| {
-            server
-                .peer
-                .append_header(index, stream, maker.payload_bytes())
-        };
+        let header = |key| operation.header(server.peer, index, key, maker.payload_bytes());
         writers.push(Writer {
             conn,
             headers: (0..args.shards).map(header).collect(),
@@ -184,8 +243,10 @@ pub(super) fn run(server: &Server, args: &ForwardArgs, keys: KeyArgs) -> Result<
                 let header = &writer.headers[streams.draw()];
                 for sequence in writer.sent..writer.sent + batch {
                     out.extend_from_slice(header.as_bytes());
-                    maker.put(out, index, 0, sequence);
-                    out.extend_from_slice(b"\r\n");
+                    if operation != Operation::Get {
+                        maker.put(out, index, 0, sequence);
+                        out.extend_from_slice(b"\r\n");
+                    }
                 }
                 writer.sent += batch;
                 writer.batches.push_back((writer.sent, now_ns));
@@ -208,9 +269,12 @@ pub(super) fn run(server: &Server, args: &ForwardArgs, keys: KeyArgs) -> Result<
         cpu = vec![cpu_at_start, cpu_now()];
         latency.absorb(&warmup);
     }
-    let stored = stored(server, args.shards, args.request_timeout)?;
+    let stored = match operation {
+        Operation::Append => stored(server, args.shards, args.request_timeout)?,
+        Operation::Put | Operation::Get => args.shards.into(),
+    };
     ensure!(
-        stored == acked,
+        stored == acked || operation != Operation::Append,
         "{acked} records were acknowledged, but {stored} are stored"
     );
     Ok(Sample {

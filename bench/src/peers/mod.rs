@@ -1,8 +1,10 @@
-//! The `peers` command: compares durable publishes and consumer groups of Redis Streams, NATS JetStream and this broker, run in turn.
+//! The `peers` command: compares durable publishes, reads and consumer groups of Redis Streams, NATS JetStream and this broker, run in turn.
 
 mod group;
 mod load;
 mod protocol;
+mod reads;
+mod redis_reads;
 mod report;
 mod server;
 mod tls;
@@ -25,7 +27,9 @@ use crate::report::{count, describe_host};
 use crate::run_args::{OutputArgs, ServeArgs, failed};
 use crate::transport::tokio_side::block_on_cpu;
 use crate::units::parse_duration;
+use load::Operation;
 use protocol::Peer;
+use reads::Reading;
 pub(crate) use report::{PeersReport, SCHEMA};
 use report::{Sample, ShapeReport};
 use server::Server;
@@ -39,7 +43,9 @@ use server::Server;
     # Many clients that wait for their answers, also beside a Redis that encrypts\n  \
     felix-bench peers --shapes keyed-500x1 --systems direct,forwarded,redis,redis-tls\n\n  \
     # Consumer groups, against XREADGROUP and XACK\n  \
-    felix-bench peers --shapes group-backlog,group-live --systems direct,redis\n\n\
+    felix-bench peers --shapes group-backlog,group-live --systems direct,redis\n\n  \
+    # Reads, against XRANGE, XREAD and GET\n  \
+    felix-bench peers --shapes replay,subscribers-batches,gets-8x64 --systems direct,redis,redis-tls\n\n\
     Each round starts each server afresh, with all its threads on one CPU and the load on another.\n\
     This broker and redis-tls use TLS; redis and nats speak plain TCP.\n\
     Redis and NATS get a batch as pipelined appends.\n\
@@ -108,6 +114,37 @@ enum LoadShape {
     GroupBacklog,
     /// As group-backlog, while the records are published
     GroupLive,
+    /// The records of keyed-8x64 are read as soon as they are written, one shard after another; not nats
+    Replay,
+    /// Ten subscribers get one 100 B record at a time; not nats
+    #[value(name = "subscribers-1x1")]
+    SubscribersSingle,
+    /// Ten subscribers get batches of 64 records of 1 KiB, of which 4 are in flight; not nats
+    SubscribersBatches,
+    /// Gets of 100 B from 10,000 keys, one at a time on each of 50 connections; not nats
+    #[value(name = "gets-50x1")]
+    GetsConcurrent,
+    /// The same with 64 in flight on each of 8 connections
+    #[value(name = "gets-8x64")]
+    GetsPipelined,
+    /// As gets-50x1, with puts
+    #[value(name = "puts-50x1")]
+    PutsConcurrent,
+    /// As gets-8x64, with puts
+    #[value(name = "puts-8x64")]
+    PutsPipelined,
+}
+
+impl LoadShape {
+    fn reading(self) -> Option<Reading> {
+        match self {
+            Self::Replay => Some(Reading::Replay),
+            Self::SubscribersSingle | Self::SubscribersBatches => Some(Reading::Subscribers),
+            Self::GetsConcurrent | Self::GetsPipelined => Some(Reading::Gets),
+            Self::PutsConcurrent | Self::PutsPipelined => Some(Reading::Puts),
+            _ => None,
+        }
+    }
 }
 
 const GROUP_WORKLOAD: Workload = Workload {
@@ -190,7 +227,9 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
         };
         Server::start(system, dir.path(), plan.brokers[0][0])
             .and_then(|server| {
-                block_on_cpu(plan.client, async || load::run(&server, load, args.keys))
+                block_on_cpu(plan.client, async || {
+                    load::run(&server, load, args.keys, Operation::Append)
+                })
             })
             .context(peer.program())
             .map_err(failed)
@@ -202,10 +241,16 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
             load.connections,
             load.in_flight,
         ) = match shape {
-            LoadShape::Single => (100, 1, 1, 1),
+            LoadShape::Single | LoadShape::SubscribersSingle => (100, 1, 1, 1),
             LoadShape::Concurrent => (100, 1, 16, 1),
             LoadShape::KeyedConcurrent => (100, 1, 500, 1),
-            LoadShape::Pipelined | LoadShape::KeyedPipelined => (100, 1, 8, 64),
+            LoadShape::GetsConcurrent | LoadShape::PutsConcurrent => (100, 1, 50, 1),
+            LoadShape::Pipelined
+            | LoadShape::KeyedPipelined
+            | LoadShape::Replay
+            | LoadShape::GetsPipelined
+            | LoadShape::PutsPipelined => (100, 1, 8, 64),
+            LoadShape::SubscribersBatches => (1024, 64, 1, 4),
             LoadShape::Batches | LoadShape::KeyedBatches => (1024, 64, 4, 16),
             LoadShape::GroupBacklog => {
                 report
@@ -221,9 +266,10 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
             }
         };
         let (shards, keyed) = match shape {
-            LoadShape::KeyedPipelined | LoadShape::KeyedBatches | LoadShape::KeyedConcurrent => {
-                (256, ", 256 shards")
-            }
+            LoadShape::KeyedPipelined
+            | LoadShape::KeyedBatches
+            | LoadShape::KeyedConcurrent
+            | LoadShape::Replay => (256, ", 256 shards"),
             _ => (1, ""),
         };
         load.shards = shards;
@@ -233,9 +279,12 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
             load.connections,
             load.in_flight,
         ) + keyed;
-        let shape = in_turns(name, &args.systems, args.rounds, |system| {
-            turn(system, &load)
-        });
+        let shape = match shape.reading() {
+            Some(reading) => compare_reads(args, &load, reading, &name),
+            None => in_turns(name, &args.systems, args.rounds, |system| {
+                turn(system, &load)
+            }),
+        };
         report.shapes.push(shape?);
     }
     report.print(out).map_err(CommandError::failed)?;
@@ -265,6 +314,27 @@ fn in_turns(
         }
     }
     Ok(ShapeReport::new(name, &samples))
+}
+
+fn compare_reads(
+    args: &PeersArgs,
+    load: &ForwardArgs,
+    reading: Reading,
+    shape: &str,
+) -> Result<ShapeReport, CommandError> {
+    let mut systems = args.systems.clone();
+    systems.retain(|system| reading.runs_on(*system));
+    if systems.is_empty() {
+        let why = "the shapes that read need direct, redis or redis-tls among --systems";
+        return Err(CommandError::new(Exit::Usage, why));
+    }
+    in_turns(reading.name(shape), &systems, args.rounds, |system| {
+        let dir = args.output.work_dir(1)?;
+        dir.sync().map_err(failed)?;
+        reading
+            .measure(system, args, load, dir.path())
+            .map_err(failed)
+    })
 }
 
 /// Leaves out forwarding, since a group is served by its shard's leader, and the peers for which there is no such load.

@@ -1,4 +1,5 @@
-//! As much of the Redis and NATS protocols as it takes to append to a stream and to ask for its length.
+//! As much of the Redis and NATS protocols as it takes to append to a stream, to ask for its length, and to read
+//! from Redis.
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -12,6 +13,8 @@ pub(super) enum Peer {
 pub(super) enum Incoming<'a> {
     /// A success reply to the connection's oldest unanswered request.
     Reply(&'a [u8]),
+    /// So many elements follow, each a reply or an array.
+    Array(usize),
     Ping,
     Notice,
 }
@@ -69,7 +72,10 @@ impl Peer {
         };
         let (line, mut rest) = (input[..end].trim_ascii_end(), &input[end + 1..]);
         let message = match (self, line) {
-            (Self::Redis, [b':', number @ ..]) => Incoming::Reply(number),
+            (Self::Redis, [b':' | b'+', text @ ..]) => Incoming::Reply(text),
+            (Self::Redis, [b'*', length @ ..]) => {
+                Incoming::Array(std::str::from_utf8(length)?.parse()?)
+            }
             (Self::Redis, [b'$', words @ ..]) | (Self::Nats, [b'M', b'S', b'G', words @ ..]) => {
                 let length = words
                     .rsplit(|byte| *byte == b' ')
@@ -80,12 +86,12 @@ impl Peer {
                     return Ok(None);
                 };
                 ensure!(
-                    !body.starts_with(b"{\"error\""),
+                    self == Self::Redis || !body.starts_with(b"{\"error\""),
                     "{}",
                     String::from_utf8_lossy(body)
                 );
                 rest = after;
-                Incoming::Reply(body.trim_ascii_end())
+                Incoming::Reply(&body[..length.into()])
             }
             (Self::Nats, b"PING") => Incoming::Ping,
             (Self::Nats, _) if line.starts_with(b"INFO ") => Incoming::Notice,

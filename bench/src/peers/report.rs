@@ -114,13 +114,19 @@ impl PeersReport {
                 if let Some(with_tls) = row.ratio_to_redis_tls {
                     ratio += &format!("; with TLS {}", with_tls.text(2));
                 }
+                // A replay has no latency.
+                let latency = |of| {
+                    Some(median(of))
+                        .filter(|us| *us > 0.0)
+                        .map_or("-".into(), micros)
+                };
                 writeln!(
                     out,
                     "  {:<45} {:>10} {:>10} {:>10} {:>14.2} {:>7.0} %  {ratio}",
                     row.system.name(),
                     count(row.records_per_s.median),
-                    micros(median(|s| s.latency_us.p50)),
-                    micros(median(|s| s.latency_us.p99)),
+                    latency(|s| s.latency_us.p50),
+                    latency(|s| s.latency_us.p99),
                     median(|s| s.server_cpus * 1e6 / s.records_per_s),
                     median(|s| s.load_cpus * 100.0),
                 )?;

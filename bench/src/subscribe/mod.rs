@@ -22,12 +22,13 @@ use std::time::Duration;
 use anyhow::Result;
 use felix_uring_cli::{CommandError, Exit};
 use felix_uring_protocol::wire::client::messages::OwnedKind;
-use felix_uring_server::local_cluster::{Cluster, ShardedSpec};
+use felix_uring_server::local_cluster::{Cluster, ClusterSpec, ShardedSpec};
 
 use crate::client::{Protocol, ReadPlan, trust};
 use crate::cpu::{CpuPlan, plan_cpus, usable_cpus};
 use crate::forward::{
-    OWN_STREAM, PathProbe, PathSample, broker_spin_us, load_failed, spec_of_own, stop_cleanly,
+    OWN_STREAM, PathProbe, PathSample, broker_spin_us, choose_program, load_failed, spec_of_own,
+    stop_cleanly,
 };
 use crate::interrupt;
 use crate::remote::{Remote, RemoteArgs};
@@ -123,7 +124,15 @@ struct Broker {
 
 impl Broker {
     fn start(args: &SubscribeArgs, plan: &CpuPlan, dir: &Path, flags: &[&str]) -> Result<Self> {
-        let (mut spec, _) = spec_of_own(dir, plan, 1)?;
+        Self::launch(args, plan, spec_of_own(dir, plan, 1)?.0, flags)
+    }
+
+    fn launch(
+        args: &SubscribeArgs,
+        plan: &CpuPlan,
+        mut spec: ClusterSpec,
+        flags: &[&str],
+    ) -> Result<Self> {
         spec.cores_per_node = usize::from(args.cores_per_broker);
         spec.extra_args = flags.iter().map(ToString::to_string).collect();
         spec.extra_args
@@ -136,6 +145,21 @@ impl Broker {
         };
         Ok(Self { cluster, spec })
     }
+}
+
+/// One round of the fan-out without probes, on a broker of `program` or of this tool.
+pub(crate) fn one_round(
+    args: &SubscribeArgs,
+    program: Option<&Path>,
+    plan: &CpuPlan,
+    dir: &Path,
+) -> Result<FanReport> {
+    let (mut spec, _) = spec_of_own(dir, plan, 1)?;
+    choose_program(&mut spec, program)?;
+    let mut broker = Broker::launch(args, plan, spec, &[])?;
+    let report = round(&broker.spec)?;
+    stop_cleanly(&mut broker.cluster)?;
+    Ok(report)
 }
 
 /// The load that the flags describe.

@@ -48,7 +48,7 @@ pub(super) struct FanSpec {
 
 /// The results of a run.
 #[derive(Debug, Default)]
-pub(super) struct FanReport {
+pub(crate) struct FanReport {
     /// Latency from sending a batch to its arrival, with one sample per subscriber.
     pub latency: Latency,
     /// Records received in the measured time, summed over the subscribers.

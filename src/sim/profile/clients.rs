@@ -90,6 +90,12 @@ impl Clients {
         }
     }
 
+    /// Adds subscribers to a scene that began without.
+    pub(super) fn subscribe(&mut self, cluster: &mut Cluster) {
+        self.scene.has_subscribers = true;
+        subscribe(self.scene.shards, cluster);
+    }
+
     pub(super) fn acknowledged(&self) -> u64 {
         self.counts.acknowledged
     }

@@ -19,7 +19,7 @@ use felix_uring_protocol::ids::{NodeId, ShardKind};
 use super::disk::{Device, ProfileDisk};
 use super::host::{Clock, ProfileHost};
 use super::members::{Members, Update};
-use super::{Input, MAX_STEPS, Scene, Turn};
+use super::{Input, MAX_STEPS, Scene, Turn, Work};
 use crate::catalog::{draft_node, draft_tenant, shard_id};
 use crate::random::Choices;
 
@@ -315,7 +315,15 @@ fn catalog_file(scene: &Scene) -> Arc<Catalog> {
     let shards = scene.shards;
     let is_replicated = scene.replicas > 1;
     let name = |node: usize| format!("n{node}");
-    let stream = shard_id(ShardKind::Stream, 0);
+    let is_cache = matches!(scene.work, Work::Gets | Work::Puts);
+    let stream = shard_id(
+        if is_cache {
+            ShardKind::Cache
+        } else {
+            ShardKind::Stream
+        },
+        0,
+    );
     let sharded = DraftSharded {
         tenant: stream.tenant.to_string(),
         namespace: stream.namespace.to_string(),
@@ -342,7 +350,8 @@ fn catalog_file(scene: &Scene) -> Arc<Catalog> {
         nodes: (0..BROKERS).map(draft_node).collect(),
         tenants: vec![draft_tenant(&sharded.tenant)],
         assignments: (0..shards).map(assignment).collect(),
-        streams: vec![sharded.clone()],
+        streams: Vec::from_iter((!is_cache).then(|| sharded.clone())),
+        caches: Vec::from_iter(is_cache.then(|| sharded.clone())),
         ..CatalogDraft::default()
     };
     let text = draft.to_toml().expect("a draft is TOML");

@@ -56,7 +56,7 @@ pub(super) struct ProfileDisk {
 impl ProfileDisk {
     pub(super) fn new(core: u16, scene: &Scene, device: Rc<RefCell<Device>>, clock: Clock) -> Self {
         let mut defaults = StorageConfig::new("", core, 0);
-        if scene.group_backlog.is_some() {
+        if matches!(scene.work, super::Work::Group { .. } | super::Work::Replay) {
             // There is no device from which a backlog could be read.
             defaults.recent_bytes = 128 << 20;
         }

@@ -4,8 +4,9 @@
 //! records to a stream whose shards the other two lead, at `quorum` unless it has one replica. The records travel in
 //! *rounds*: all of a round take one [`Step`] before any takes the next, so the instructions of a turn belong to one
 //! step whatever the compiler inlines.
-//! The scenes of [`workers`] count a consumer group instead.
+//! The scenes of [`workers`] count a consumer group or a replay instead, and those of [`caches`] gets and puts.
 
+mod caches;
 mod clients;
 mod cluster;
 #[cfg(test)]
@@ -29,6 +30,8 @@ use host::ProfileHost;
 
 /// The most steps that the brokers may take to open their shards, or to end a round.
 const MAX_STEPS: usize = 100_000;
+/// A replay reads so many rounds of publishes, which makes its subscribe requests a small part.
+const REPLAYED_ROUNDS: usize = 200;
 
 #[derive(Debug, Clone, Copy)]
 struct Scene {
@@ -46,8 +49,23 @@ struct Scene {
     has_subscribers: bool,
     /// Whether `commit-interval-us` has its default, or is 0.
     shares_commits: bool,
-    /// For the scene of a consumer group: how many records of each shard it is behind.
-    group_backlog: Option<usize>,
+    work: Work,
+}
+
+/// What is counted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Work {
+    Publishes,
+    /// A consumer group that is so many records behind in each shard, and acknowledges them one by one.
+    Group {
+        backlog: usize,
+    },
+    /// A group that takes large polls, and acknowledges each in one request.
+    BatchingGroup,
+    /// Subscribers read what is stored.
+    Replay,
+    Gets,
+    Puts,
 }
 
 const FILE: Scene = Scene {
@@ -61,7 +79,7 @@ const FILE: Scene = Scene {
     rounds: 8,
     has_subscribers: false,
     shares_commits: true,
-    group_backlog: None,
+    work: Work::Publishes,
 };
 
 const ETCD: Scene = Scene {
@@ -72,7 +90,7 @@ const ETCD: Scene = Scene {
 const GROUP: Scene = Scene {
     shards: 32,
     rounds: 4,
-    group_backlog: Some(0),
+    work: Work::Group { backlog: 0 },
     ..ETCD
 };
 
@@ -82,7 +100,7 @@ const UNREPLICATED: Scene = Scene {
     ..FILE
 };
 
-const SCENES: [(&str, Scene); 10] = [
+const SCENES: [(&str, Scene); 14] = [
     ("file", FILE),
     ("etcd", ETCD),
     ("file-4-cores", Scene { cores: 4, ..FILE }),
@@ -118,8 +136,40 @@ const SCENES: [(&str, Scene); 10] = [
         "group-backlog",
         Scene {
             // Over 1 MiB a shard, and yet all in memory.
-            group_backlog: Some(11_000),
+            work: Work::Group { backlog: 11_000 },
             ..GROUP
+        },
+    ),
+    (
+        "job",
+        Scene {
+            work: Work::BatchingGroup,
+            shards: 4,
+            ..GROUP
+        },
+    ),
+    (
+        "replay",
+        Scene {
+            work: Work::Replay,
+            rounds: 1,
+            ..UNREPLICATED
+        },
+    ),
+    (
+        "get",
+        Scene {
+            work: Work::Gets,
+            shards: 1,
+            ..UNREPLICATED
+        },
+    ),
+    (
+        "put",
+        Scene {
+            work: Work::Puts,
+            shards: 1,
+            ..UNREPLICATED
         },
     ),
 ];
@@ -150,7 +200,8 @@ counted_turns!(
     step_ingress_acknowledges,
     step_other,
     step_group_polls,
-    step_group_acks
+    step_group_acks,
+    step_serves
 );
 
 /// What arrives at the brokers at the start of a step.
@@ -197,9 +248,30 @@ pub fn run_profile(name: &str) -> Option<u64> {
 }
 
 fn run(scene: &Scene) -> u64 {
-    if let Some(backlog) = scene.group_backlog {
-        return workers::run(scene, backlog);
+    match scene.work {
+        Work::Publishes => publish(scene),
+        Work::Group { backlog } => workers::run(scene, backlog),
+        Work::BatchingGroup => workers::run_batching(scene),
+        Work::Replay => replay(scene),
+        Work::Gets | Work::Puts => caches::run(scene),
     }
+}
+
+/// The records are in memory, so the count leaves out the disk's part.
+fn replay(scene: &Scene) -> u64 {
+    let mut cluster = Cluster::start(scene);
+    let mut clients = Clients::connect(scene, &mut cluster);
+    for _ in 0..scene.rounds * REPLAYED_ROUNDS {
+        finish_round(&mut cluster, &mut clients, EventLoop::turn);
+        clients.publish(&mut cluster);
+    }
+    finish_round(&mut cluster, &mut clients, EventLoop::turn);
+    clients.subscribe(&mut cluster);
+    finish_round(&mut cluster, &mut clients, step_serves);
+    clients.acknowledged()
+}
+
+fn publish(scene: &Scene) -> u64 {
     let mut cluster = Cluster::start(scene);
     let mut clients = Clients::connect(scene, &mut cluster);
     finish_round(&mut cluster, &mut clients, EventLoop::turn);
@@ -243,14 +315,21 @@ mod tests {
     fn every_scene_gets_all_its_records_acknowledged() {
         for (name, scene) in SCENES {
             let small = Scene {
-                shards: 8,
+                shards: scene.shards.min(8),
+                in_flight: if scene.work == Work::Replay {
+                    2
+                } else {
+                    scene.in_flight
+                },
                 warm_up_rounds: 3,
                 rounds: 2,
                 ..scene
             };
-            let of_round = match small.group_backlog {
-                Some(_) => small.shards as usize * workers::POLL_RECORDS,
-                None => small.connections * small.in_flight,
+            let of_round = match small.work {
+                Work::Group { .. } => small.shards as usize * workers::POLL_RECORDS,
+                Work::BatchingGroup => small.shards as usize * workers::BATCH_RECORDS,
+                Work::Replay => REPLAYED_ROUNDS * small.connections * small.in_flight,
+                Work::Publishes | Work::Gets | Work::Puts => small.connections * small.in_flight,
             };
             assert_eq!(run(&small), (small.rounds * of_round) as u64, "{name}");
         }

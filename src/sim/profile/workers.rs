@@ -21,11 +21,13 @@ use super::cluster::{Cluster, End, leader_of};
 use super::host::bi_stream;
 use super::{Input, MAX_STEPS, Scene, Turn, step_group_acks, step_group_polls};
 use crate::catalog::shard_id;
-use crate::core::{publish_batch, scoped};
+use crate::core::{ack_all_frame, publish_batch, scoped};
 use crate::workload::unmarked_record;
 
 /// The published client's default.
 pub(super) const POLL_RECORDS: usize = 32;
+/// The most that a poll delivers.
+pub(super) const BATCH_RECORDS: usize = 1000;
 /// The backlog is published in batches of this many records.
 const BACKLOG_BATCH: usize = 500;
 
@@ -55,7 +57,7 @@ impl Worker {
 }
 
 /// Clients write a request's `type` first, and brokers read such a one in a single pass.
-fn in_usual_order(frame: &[u8]) -> Bytes {
+pub(super) fn in_usual_order(frame: &[u8]) -> Bytes {
     let request = Request::decode(&frame[HEADER_BYTES..]).expect("a request");
     request.encode().expect("a known one")
 }
@@ -120,6 +122,22 @@ impl Workers {
         }
     }
 
+    /// Every worker takes one large poll's records, and acknowledges them in one request, as `consume --group` does.
+    fn work_in_batches(&mut self, polls: Turn, acks: Turn) {
+        for worker in &mut self.workers {
+            let poll = json!({"max_records": BATCH_RECORDS, "wait_ms": 0});
+            worker.ask_group(&mut self.cluster, "group_poll", poll);
+        }
+        self.await_answers(polls);
+        for worker in &mut self.workers {
+            assert_eq!(worker.claimed.len(), BATCH_RECORDS, "a full poll");
+            let shard = shard_id(ShardKind::Stream, worker.shard);
+            let request = ack_all_frame(&shard, "workers", worker.claimed.drain(..).collect(), 0);
+            worker.send(&mut self.cluster, &request);
+        }
+        self.await_answers(acks);
+    }
+
     /// Runs until each worker has its one answer, and no frame or write is in flight.
     fn await_answers(&mut self, turn: Turn) {
         let mut unanswered = self.workers.len();
@@ -149,6 +167,7 @@ impl Workers {
                         worker.expect("a worker's stream").claimed.extend(offsets);
                     }
                     ToClient::Answer(Answer::CacheOk(_)) => {}
+                    ToClient::Answer(Answer::GroupAcked(acked)) if acked.refused.is_empty() => {}
                     ToClient::Ack(ack)
                         if matches!(ack.outcome, PublishOutcome::Accepted { .. }) => {}
                     other => panic!("a request fails without a fault: {other:?}"),
@@ -178,6 +197,18 @@ pub(super) fn run(scene: &Scene, backlog: usize) -> u64 {
         workers.work(step_group_polls, step_group_acks);
     }
     (scene.rounds * POLL_RECORDS) as u64 * u64::from(scene.shards)
+}
+
+/// Returns the number of records in the counted rounds.
+pub(super) fn run_batching(scene: &Scene) -> u64 {
+    let mut workers = Workers::connect(scene);
+    workers.publish(BATCH_RECORDS);
+    workers.work_in_batches(EventLoop::turn, EventLoop::turn);
+    for _ in 0..scene.rounds {
+        workers.publish(BATCH_RECORDS);
+        workers.work_in_batches(step_group_polls, step_group_acks);
+    }
+    (scene.rounds * BATCH_RECORDS) as u64 * u64::from(scene.shards)
 }
 
 #[cfg(test)]
