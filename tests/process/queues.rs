@@ -11,7 +11,7 @@ use crate::etcd::harness::{self, STREAMS};
 use crate::manage::{Operator, node};
 use crate::support::brokers::Brokers;
 use crate::support::client::{Stream, code_and_class};
-use crate::support::command::{felix, run};
+use crate::support::command::{Ran, felix, run};
 use crate::support::group_client::GroupClient;
 use crate::support::replica_set::{client, replicated};
 use crate::support::{PATIENCE, eventually};
@@ -34,6 +34,12 @@ fn start_queue(settings: &str) -> Option<Brokers> {
 
 /// Runs a data command through this broker, and returns its output.
 fn command(brokers: &Brokers, node: usize, line: &str, input: &str) -> String {
+    let ran = try_command(brokers, node, line, input);
+    assert_eq!(ran.code(), 0, "{line}: {}", ran.text());
+    ran.stdout
+}
+
+fn try_command(brokers: &Brokers, node: usize, line: &str, input: &str) -> Ran {
     let file = brokers.cluster.dir().join("input");
     std::fs::write(&file, input).unwrap();
     let address = brokers.cluster.node(node).client_addr().to_string();
@@ -46,9 +52,7 @@ fn command(brokers: &Brokers, node: usize, line: &str, input: &str) -> String {
         .env("FELIX_SERVER_NAME", "localhost")
         .env("FELIX_AUTH_TOKEN", token)
         .stdin(std::fs::File::open(file).unwrap());
-    let ran = run(&mut command, PATIENCE);
-    assert_eq!(ran.code(), 0, "{line}: {}", ran.text());
-    ran.stdout
+    run(&mut command, PATIENCE)
 }
 
 fn base(brokers: &Brokers, node: usize, stream: &str) -> u64 {

@@ -16,7 +16,7 @@ use crate::manage::{listing, some_shards};
 const MEASURING_POLL: Duration = Duration::from_millis(50);
 const MEASURING_PATIENCE: Duration = Duration::from_secs(30);
 /// A new leader refuses a seek back until its followers have answered.
-const FOLLOWER_PATIENCE: Duration = Duration::from_secs(2);
+const FOLLOWER_PATIENCE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub(crate) struct Guard {
@@ -33,6 +33,8 @@ pub(super) struct Findings {
     pub warnings: Vec<String>,
     /// Those that refuse the change unless it is forced.
     objections: Vec<String>,
+    /// Those for which a leader would refuse it, so that forcing it would change only the other shards.
+    refusals: Vec<String>,
 }
 
 impl Findings {
@@ -86,7 +88,9 @@ impl Findings {
         }
         for (reason, shards) in refusals {
             let shards = some_shards(shards.into_iter()).unwrap_or_default();
-            self.objections.push(format!("in {shards}, {reason}"));
+            self.refusals.push(format!(
+                "in {shards} it would get records again, but {reason}"
+            ));
         }
         let shards_with = |wanted| {
             let found = verdicts
@@ -131,7 +135,8 @@ async fn measure(client: &Client, shard: u32, group: &str, to: u64) -> Result<Ve
 }
 
 impl Guard {
-    /// [`Consent::run_for_rows`] for a plan with findings. A dry run shows them all, and is not refused.
+    /// [`Consent::run_for_rows`] for a plan with findings. A dry run shows them all, and is refused only for what
+    /// cannot be forced.
     pub(super) async fn run(
         &self,
         change: &str,
@@ -139,12 +144,13 @@ impl Guard {
         findings: Findings,
         work: impl Future<Output = Result<Vec<serde_json::Value>>>,
     ) -> Result<Output> {
-        if !findings.objections.is_empty() && !self.force && !self.consent.dry_run {
+        let mut reasons = findings.refusals;
+        if !self.force && !self.consent.dry_run {
+            reasons.extend_from_slice(&findings.objections);
+        }
+        if !reasons.is_empty() {
             let heading = format!("refusing to {change}:");
-            return Err(CommandError::failed(listing(
-                &heading,
-                &findings.objections,
-            )));
+            return Err(CommandError::failed(listing(&heading, &reasons)));
         }
         let warnings = [findings.objections, findings.warnings].concat();
         let plan = listing(change, &warnings);

@@ -117,16 +117,24 @@ async fn a_group_goes_back_only_half_its_retention_while_the_last_leader_is_away
     tokio::time::timeout(PATIENCE, refused).await.unwrap();
     member.seek(StartAt::Offset(5), false).await.unwrap();
 
-    let line = format!("group seek {QUEUE_PATH} workers --to 0 --dry-run");
-    let plan = command(&brokers, leader, &line, "");
-    let objection = format!("in shard 0, the follower {} is unreachable", node(0));
-    assert!(plan.contains(&objection), "{plan}");
+    let reason = format!("but the follower {} is unreachable", node(0));
+    for flags in ["--dry-run", "--yes --force"] {
+        let line = format!("group seek {QUEUE_PATH} workers --to 0 {flags}");
+        let ran = try_command(&brokers, leader, &line, "");
+        let says = |text| ran.stderr.contains(text);
+        assert!(
+            ran.code() == 1 && says("refusing to") && says(&reason),
+            "{ran:?}"
+        );
+    }
 
     // The segment holds more than half of this limit, but the records to get again do not.
     let limits = "--retention-age 1d --retention-bytes 4000";
     Operator::of(&brokers).change(&format!("set {QUEUE_PATH} {limits}"));
     let line = format!("group seek {QUEUE_PATH} workers --to 1 --yes --force");
-    command(&brokers, leader, &line, "");
+    eventually("the leader has the new limits", || {
+        try_command(&brokers, leader, &line, "").code() == 0
+    });
     assert_eq!(member.poll(10, 0).await.len(), 4);
 }
 
