@@ -303,7 +303,8 @@ pub(super) async fn run(
                 .sum::<f64>()
         };
         tokio::time::sleep_until(measure_from.into()).await;
-        let (brokers_s, load_s) = (brokers_cpu_s(), thread_cpu_seconds());
+        let brokers_s = brokers_cpu_s();
+        let load_s = thread_cpu_seconds();
         tokio::time::sleep_until((measure_from + duration).into()).await;
         let measured = &mut shared.borrow_mut().measured;
         measured.brokers_cpu_s = brokers_cpu_s() - brokers_s;

@@ -126,7 +126,8 @@ fn replay(load: &ForwardArgs, placed: &Placement, dir: &Path) -> Result<Sample> 
         .stdout(Stdio::piped());
     let cpu_seconds = |pid| process_cpu_seconds_of(pid).unwrap_or(0.0);
     let broker_cpu_s = || cluster.node(0).pid().map_or(0.0, cpu_seconds);
-    let (began, cpu_before_s) = (Instant::now(), broker_cpu_s());
+    let began = Instant::now();
+    let cpu_before_s = broker_cpu_s();
     let mut child = consume.spawn().context("taskset cannot be started")?;
     let mut lines = child.stdout.take().context("consume has no output")?;
     let bytes = std::io::copy(&mut lines, &mut std::io::sink())?;

@@ -54,7 +54,8 @@ impl LargeAnswer {
     /// Moves the values out of `answer` to encode them in steps; `None` if they are too small for that to pay.
     pub fn take_from(answer: &mut Answer) -> Option<Result<Self, EncodeError>> {
         let (field, values) = values_of(answer);
-        if values.iter().map(|it| it.0.len()).sum::<usize>() <= SMALL_BYTES {
+        let value_bytes: usize = values.iter().map(|value| value.0.len()).sum();
+        if value_bytes <= SMALL_BYTES {
             return None;
         }
         let values = values.into_iter().map(|it| std::mem::take(it).0).collect();

@@ -78,7 +78,8 @@ fn disk_of(dir: &Path) -> Option<PathBuf> {
         .ancestors()
         .find_map(|path| std::fs::metadata(path).ok());
     let device = existing?.dev();
-    let (major, minor) = (libc::major(device), libc::minor(device));
+    let major = libc::major(device);
+    let minor = libc::minor(device);
     whole_disk(Path::new(&format!("/sys/dev/block/{major}:{minor}")))
 }
 

@@ -129,7 +129,8 @@ pub(super) async fn fetch_run(
         return Ok(false);
     };
     let log = walk.log();
-    let (position, len) = (positions.start, positions.end - positions.start);
+    let position = positions.start;
+    let len = positions.end - positions.start;
     if map.bytes_between(log, position, len) > RUN_BYTES_MAX {
         return Ok(false);
     }

@@ -432,7 +432,8 @@ fn regrouped_run(
     record_bytes: u64,
     file_bytes: u64,
 ) -> Option<(Place, Interval)> {
-    let (from, tail) = (offsets.start, offsets.end);
+    let from = offsets.start;
+    let tail = offsets.end;
     let oldest = state.index.first_of_interval(from)?;
     let map = core.reading.regrouped(oldest.segment_id())?;
     let wanted = state.index.reach_for(from, record_bytes);

@@ -182,7 +182,8 @@ mod tests {
 
     #[test]
     fn a_large_read_is_kept_until_it_is_handed_out() {
-        let (mut ahead, now) = (ReadAhead::default(), MonoTime::ZERO);
+        let mut ahead = ReadAhead::default();
+        let now = MonoTime::ZERO;
         let read = ReadBatch {
             records: vec![Bytes::from_static(&[7; RECORD_BYTES]); 1000],
             next_offset: 1000,
