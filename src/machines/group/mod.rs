@@ -319,7 +319,7 @@ pub enum GroupRefusal {
     Trimmed,
     #[error("the offset is outside the log")]
     OutOfRange,
-    #[error("an earlier change is still being written")]
+    #[error("the group's state is still being read or written")]
     Busy,
     #[error("a follower lacks those records")]
     NotReplicated,

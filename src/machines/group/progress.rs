@@ -5,8 +5,8 @@
 //! atomically. It is also written shortly after it changes. No ack waits for that: losing it in a crash only causes
 //! redeliveries.
 //!
-//! A large progress is not written whole each time. *Updates* with the changes follow it, until they have cost about
-//! as much as it did. So the cost of an ack does not grow with the records that wait for a retry.
+//! A large progress is not written whole each time. *Updates* with the changes follow it, until about half of what the
+//! log holds is outdated. So the cost of an ack or a nack does not grow with the records that wait for a retry.
 
 #[cfg(test)]
 mod tests;
@@ -224,7 +224,15 @@ impl Group {
 
     pub(super) fn note_failure(&mut self, offset: u64) {
         let count = self.delivery(offset).map_or(0, |held| held.attempts);
-        if count > 0 && self.failures.insert(offset, count) != Some(count) {
+        if count == 0 {
+            return;
+        }
+        let before = self.failures.insert(offset, count);
+        if let (None, Some(changes)) = (before, &mut self.cursor.changes) {
+            // A new count outdates nothing in the log, so it pays for itself. It also enlarges the whole value.
+            changes.allowance += 2;
+        }
+        if before != Some(count) {
             self.cursor.has_progress = true;
             self.note_change(offset);
         }

@@ -9,7 +9,7 @@ use crate::client_code::invalid;
 
 /// How long a client is asked to wait when its group has too many unsettled records, dead letters or polls.
 const ROOM_WAIT_MS: u64 = 500;
-/// How long a client is asked to wait while an earlier change to its group is still being written.
+/// How long a client is asked to wait while its group's state is being read or written.
 const BUSY_WAIT_MS: u64 = 50;
 
 impl GroupRefusal {
@@ -26,11 +26,14 @@ impl GroupRefusal {
             Self::Finished => invalid("the group has finished that record, or it was trimmed"),
             Self::Trimmed => invalid("the record was trimmed and cannot be handed out again"),
             Self::OutOfRange => invalid("the offset is outside the log"),
-            Self::Busy => full("an earlier change is still being written", BUSY_WAIT_MS),
+            Self::Busy => full(
+                "the group's state is still being read or written",
+                BUSY_WAIT_MS,
+            ),
             Self::FollowerUnheard(node) => full(
                 format!(
                     "the follower {node} is unreachable, and retention may have deleted the oldest of those records there; \
-                     wait until it is back or replaced, or go back only through the newer half of each retention limit"
+                     wait until it is back or replaced, or seek back only through the newer half of each retention limit"
                 ),
                 ROOM_WAIT_MS,
             ),

@@ -93,6 +93,21 @@ fn the_bytes_written_for_a_job_do_not_grow_with_the_jobs_that_wait() {
 }
 
 #[test]
+fn a_failure_count_is_written_once_however_many_saves_follow() {
+    let [one_save, many_saves] = [1_000, 100_000].map(|jobs| {
+        let mut rig = Rig::new(jobs);
+        while let batch @ [_, ..] = &rig.poll(1000)[..] {
+            for &(offset, attempts, _) in batch {
+                rig.nack(offset, attempts, HOUR_S);
+            }
+            rig.pass(250);
+        }
+        rig.log.appended_bytes as u64 / jobs
+    });
+    assert!(many_saves <= one_save, "{one_save} and {many_saves} bytes");
+}
+
+#[test]
 fn delays_that_end_during_a_hand_over_cause_no_write() {
     let mut rig = scattered(1000);
     rig.group.save_claims(rig.now, 1);
