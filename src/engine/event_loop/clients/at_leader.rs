@@ -44,8 +44,8 @@ const PAGE_BYTES: u64 = 4 << 20;
 /// What a record takes in the answer besides its payload and publisher.
 const RECORD_JSON_BYTES: usize = 100;
 const READ_BYTES: usize = 1 << 20;
-/// Small, since a search for a time uses few of the records.
-const SEARCH_READ_BYTES: usize = 16 << 10;
+/// Small, since a search for a time, or a short page, uses few of the records.
+const SHORT_READ_BYTES: usize = 16 << 10;
 /// Room for an operator's list.
 const LIST_BYTES: usize = 1 << 20;
 
@@ -183,10 +183,7 @@ impl<H: Host> Stream<'_, H> {
                     max_records: at_most(m.max_records, PAGE_RECORDS),
                     bytes_left: at_most(m.max_bytes, PAGE_BYTES),
                 };
-                (
-                    range(m.from, page.bytes_left.min(READ_BYTES)),
-                    Query::Read(page),
-                )
+                (page.next_read(), Query::Read(page))
             }
             Request::OffsetForTime(m) => (
                 Work::Read(ReadRequest::Bounds),
@@ -404,7 +401,7 @@ fn step(
                 _ => return Err(Failure::NotReady),
             };
             match search.next_read() {
-                Some(from) => Ok(Step::Ask(range(from, SEARCH_READ_BYTES))),
+                Some(from) => Ok(Step::Ask(range(from, SHORT_READ_BYTES))),
                 None => answer(OffsetValue {
                     offset: search.offset(),
                     request_id,
@@ -434,6 +431,17 @@ impl Page {
         self.bytes_left + self.max_records * RECORD_JSON_BYTES
     }
 
+    /// Reads about as much as the missing records need, judged by the size of the last one.
+    fn next_read(&self) -> Work {
+        let missing = (self.max_records - self.records.len()) as u64;
+        let missing = missing.min(self.end.saturating_sub(self.next)) as usize;
+        let last_bytes = self.records.last().map_or(0, |last| last.payload.0.len());
+        let bytes = missing.saturating_mul(last_bytes + RECORD_JSON_BYTES);
+        // Offsets that hold no event are skipped, in runs of at least this size.
+        let bytes = bytes.clamp(SHORT_READ_BYTES, READ_BYTES);
+        range(self.next, bytes.min(self.bytes_left))
+    }
+
     fn step(&mut self, request_id: u64, room: usize, read: Read) -> Result<Step, Failure> {
         if let (Read::Batch(batch), true) = (&read, self.records.is_empty()) {
             Failure::check_room(batch.records.first().map_or(0, Bytes::len), room)?;
@@ -441,10 +449,12 @@ impl Page {
         let requested = Offset(self.next);
         let refusal = match read {
             Read::Batch(batch) if batch.records.is_empty() => return Err(Failure::Moved),
-            Read::Batch(batch) => match self.take(&into_events(batch)) {
-                true => return Ok(Step::Ask(range(self.next, self.bytes_left.min(READ_BYTES)))),
-                false => None,
-            },
+            Read::Batch(batch) => {
+                if self.take(&into_events(batch)) {
+                    return Ok(Step::Ask(self.next_read()));
+                }
+                None
+            }
             _ if !self.records.is_empty() => None,
             Read::Trimmed { base, .. } => Some(StartRefusal::TooOld {
                 requested,
@@ -499,5 +509,39 @@ impl Page {
 
     fn has_room(&self) -> bool {
         self.next < self.end && self.records.len() < self.max_records && self.bytes_left > 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The size of the next read of a page of `max_records` that ends at `end`, and has one record of `first_bytes`.
+    fn read_bytes(max_records: usize, end: u64, first_bytes: usize) -> usize {
+        let first = StreamRecord {
+            offset: 0,
+            payload: Blob(vec![0; first_bytes].into()),
+            publisher: None,
+            timestamp_micros: 0,
+        };
+        let page = Page {
+            records: vec![first],
+            next: 1,
+            end,
+            max_records,
+            bytes_left: PAGE_BYTES as usize,
+        };
+        match page.next_read() {
+            Work::Read(ReadRequest::Range { max_bytes, .. }) => max_bytes,
+            _ => panic!("no read of a range"),
+        }
+    }
+
+    #[test]
+    fn a_page_reads_little_more_than_its_records() {
+        assert_eq!(read_bytes(10, u64::MAX, 100), SHORT_READ_BYTES);
+        assert_eq!(read_bytes(10_000, 10, 100), SHORT_READ_BYTES);
+        assert!((90_000..100_000).contains(&read_bytes(10, u64::MAX, 10_000)));
+        assert_eq!(read_bytes(10_000, u64::MAX, 100), READ_BYTES);
     }
 }
