@@ -16,6 +16,7 @@ use felix_uring_server::local_cluster::{
 use serde_json::Value;
 
 use super::exit::{CommandError, Exit, output_error};
+use super::local_gateway::{LocalGateway, client_addrs};
 use super::status::fill;
 use crate::status::items;
 
@@ -126,8 +127,10 @@ pub(super) fn run(args: &ClusterArgs, out: &mut dyn Write) -> Result<Exit, Comma
     let token = cluster
         .token_with(perms, Duration::from_secs(args.token_hours * 3600))
         .map_err(cluster_error)?;
+    let gateway = LocalGateway::start(&cluster, spec.ready_timeout)?;
     let mut report = cluster.report(&token);
-    let env = write_env(&cluster, &token)
+    report["gateway"] = gateway.url.clone().into();
+    let env = write_env(&cluster, &token, &gateway.url)
         .map_err(|error| CommandError::failed(format!("{}/env: {error}", args.dir.display())))?;
     report["env"] = env.into();
     super::private::restrict_output_file();
@@ -142,7 +145,7 @@ pub(super) fn run(args: &ClusterArgs, out: &mut dyn Write) -> Result<Exit, Comma
         CatalogKind::File => wait_for_end(&mut cluster, &stops),
         CatalogKind::Etcd => supervise(&mut cluster, &stops, &restart).err(),
     };
-    stop(&mut cluster, &stops)?;
+    stop(&mut cluster, gateway, &stops)?;
     died.map_or(Ok(Exit::Done), |error| Err(cluster_error(error)))
 }
 
@@ -267,12 +270,16 @@ fn failover_page(cluster: &Cluster) -> Option<String> {
 }
 
 /// Stops in order; a second signal kills at once.
-fn stop(cluster: &mut Cluster, stops: &AtomicUsize) -> Result<(), CommandError> {
+fn stop(
+    cluster: &mut Cluster,
+    gateway: LocalGateway,
+    stops: &AtomicUsize,
+) -> Result<(), CommandError> {
     let before = stops.load(Ordering::Acquire);
     felix_uring_server::logging::write_line(b"stopping; once more to kill at once\n");
-    let exits = cluster
-        .stop_unless(|| stops.load(Ordering::Acquire) > before)
-        .map_err(cluster_error)?;
+    let is_hurried = || stops.load(Ordering::Acquire) > before;
+    gateway.stop(&is_hurried);
+    let exits = cluster.stop_unless(is_hurried).map_err(cluster_error)?;
     let unclean: Vec<String> = exits
         .iter()
         .filter(|exit| !exit.is_clean())
@@ -314,12 +321,13 @@ fn page(report: &Value) -> String {
     let stream = format!("stream/{TENANT}/{NAMESPACE}/{STREAM}");
     page += &fill(
         report,
-        "\nCA           <ca>\nsigning key  <signing_key>\ntenant       <tenant>\ntoken        <token>\n",
+        "\ngateway      <gateway>\nCA           <ca>\nsigning key  <signing_key>\ntenant       <tenant>\ntoken        <token>\n",
     );
     page + &format!(
         "\nA first publish, from a second shell:\n\n\
          . {env}\n\
          echo hello | {program} publish {stream}\n\
+         curl -H \"Authorization: Bearer $FELIX_AUTH_TOKEN\" -d world \"$FELIX_GATEWAY/v1/{stream}/records\"\n\
          {program} consume {stream}\n\n\
          Ctrl-C stops the cluster.\n"
     )
@@ -355,20 +363,15 @@ fn write_peer_config(cluster: &Cluster) -> std::io::Result<PathBuf> {
 }
 
 /// Writes the variables of the commands and of felixctl, for a shell to source. Returns the file's path.
-fn write_env(cluster: &Cluster, token: &str) -> std::io::Result<String> {
+fn write_env(cluster: &Cluster, token: &str, gateway: &str) -> std::io::Result<String> {
     let full = |path: &Path| std::path::absolute(path).map(|it| it.display().to_string());
-    let brokers = Vec::from_iter(
-        cluster
-            .nodes()
-            .iter()
-            .map(|it| it.client_addr().to_string()),
-    );
     let variables = [
-        ("BROKERS", brokers.join(",")),
+        ("BROKERS", client_addrs(cluster)),
         ("CA_FILE", full(cluster.ca())?),
         ("SERVER_NAME", "localhost".into()),
         ("AUTH_TENANT", TENANT.into()),
         ("AUTH_TOKEN", token.into()),
+        ("GATEWAY", gateway.into()),
         ("CONFIG", full(&write_peer_config(cluster)?)?),
         (
             "CATALOG",

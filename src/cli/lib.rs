@@ -18,7 +18,9 @@ mod cluster;
 mod data;
 mod exit;
 mod frame;
+mod gateway;
 mod generate;
+mod local_gateway;
 mod log;
 mod logging;
 mod manage;
@@ -74,6 +76,9 @@ enum Command {
     Cluster(Box<cluster::ClusterArgs>),
     #[command(flatten)]
     Data(Box<data::Command>),
+    /// Serve streams, groups and caches over HTTP
+    #[command(after_help = gateway::HELP)]
+    Gateway(Box<gateway::GatewayArgs>),
     /// Check a catalog, see what an edit would move, keep shards in place
     Catalog(catalog::CatalogArgs),
     /// Back up a running cluster, and restore streams and caches
@@ -156,6 +161,7 @@ fn dispatch(cli: &Cli) -> Result<Exit, CommandError> {
         Command::Serve(args) => serve::run(args, &cli.log, &mut out),
         Command::Cluster(args) => cluster::run(args, &mut out),
         Command::Data(command) => data::run(command, &mut out),
+        Command::Gateway(args) => gateway::run(args, &mut out),
         Command::Catalog(args) => catalog::run(args, &mut out),
         Command::Backup(args) => backup::run(args, &mut out),
         Command::Token(args) => token::run(args, &mut out),

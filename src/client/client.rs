@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,16 +14,20 @@ use felix_uring_protocol::ids::ShardKind;
 use felix_uring_protocol::wire::client::messages::{
     OwnedKind, ShardOwners, ShardOwnersView, StartAt, Subscribe, Topology, TopologyView,
 };
-use felix_uring_protocol::wire::client::{Message, RetryClass, encode_message};
-use futures_util::future::{join_all, select_ok};
+use felix_uring_protocol::wire::client::{ErrorCode, Message, RetryClass, encode_message};
+use futures_util::future::select_ok;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::de::DeserializeOwned;
-use tokio::sync::OnceCell;
 
-use crate::clock::Clock;
-use crate::{Attempt, Connection, Dialler, Fault, Subscription};
+use crate::clock::{Clock, ClockStop};
+use crate::{Attempt, Connection, Fault, Login, Pool, Subscription};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const LONGEST_PAUSE: Duration = Duration::from_millis(250);
+/// After so long in a handshake, another broker is asked whether the shard has a new leader. The handshake goes on.
+const DIAL_PATIENCE: Duration = Duration::from_millis(250);
+/// Shards that are asked at once.
+const PARALLEL_SHARDS: usize = 32;
 
 /// A message with the tenant and namespace of a client, and its name in the first field.
 #[macro_export]
@@ -37,17 +42,17 @@ macro_rules! request {
     };
 }
 
-/// All who need a broker at the same time share one attempt to connect.
-type Dial = Rc<OnceCell<Attempt<Rc<Connection>>>>;
-
 pub struct Client {
     pub name: Name,
-    dialler: Dialler,
+    pool: Rc<Pool>,
+    login: Arc<Login>,
     timeout: Duration,
+    /// How long a request is repeated while its leader refuses it as `overloaded`.
+    pub overload_timeout: Duration,
     clock: Clock,
-    brokers: RefCell<BTreeMap<String, Dial>>,
+    brokers: RefCell<BTreeMap<Rc<str>, Option<Rc<Connection>>>>,
     /// The address at which each shard is tried next.
-    leaders: RefCell<BTreeMap<u32, String>>,
+    leaders: RefCell<BTreeMap<u32, Rc<str>>>,
 }
 
 /// When the present series of failures began, by the client's clock.
@@ -64,17 +69,48 @@ pub fn encode(request: &impl Message) -> Attempt<Bytes> {
     encode_message(request).map_err(Fault::failed)
 }
 
+/// Does `work` for several shards at once, and returns the results in order.
+pub async fn each_shard<S, T, E>(
+    shards: impl IntoIterator<Item = S>,
+    work: impl AsyncFn(S) -> Result<T, E>,
+) -> Result<Vec<T>, E> {
+    stream::iter(shards)
+        .map(|shard| work(shard))
+        .buffered(PARALLEL_SHARDS)
+        .try_collect()
+        .await
+}
+
 impl Client {
     /// `seeds` are the client addresses of one or more brokers. A shard that is not served is tried for `timeout`.
-    pub fn new(name: Name, dialler: Dialler, seeds: &[impl ToString], timeout: Duration) -> Self {
-        let brokers = seeds.iter().map(|seed| (seed.to_string(), Dial::default()));
+    pub fn new(
+        name: Name,
+        pool: Rc<Pool>,
+        login: Arc<Login>,
+        seeds: &[impl ToString],
+        timeout: Duration,
+    ) -> Self {
+        let brokers = seeds.iter().map(|seed| (seed.to_string().into(), None));
         Self {
             name,
-            dialler,
+            pool,
+            login,
             timeout,
+            overload_timeout: timeout,
             clock: Clock::new(),
             brokers: RefCell::new(brokers.collect()),
             leaders: RefCell::default(),
+        }
+    }
+
+    /// A client with the same login and knowledge of the cluster that uses `pool`.
+    pub fn through(&self, pool: Rc<Pool>) -> Self {
+        let seeds = Vec::from_iter(self.brokers.borrow().keys().cloned());
+        let login = Arc::clone(&self.login);
+        Self {
+            leaders: self.leaders.clone(),
+            overload_timeout: self.overload_timeout,
+            ..Self::new(self.name.clone(), pool, login, &seeds, self.timeout)
         }
     }
 
@@ -95,7 +131,7 @@ impl Client {
         ))?;
         // A refusal says more than another broker's silence.
         let refusal = Cell::new(None);
-        let ask = async |seed: String| {
+        let ask = async |seed: Rc<str>| {
             let answers = self
                 .in_time(async {
                     let broker = self.connection(&seed).await?;
@@ -120,37 +156,69 @@ impl Client {
             return Err(Fault::Missing(format!("there is no {}", self.name)));
         }
         for broker in topology.brokers {
-            self.brokers.borrow_mut().entry(broker.addr).or_default();
+            self.note_broker(&broker.addr);
         }
-        let leaders = view
-            .owners
-            .into_iter()
-            .map(|it| it.addr.unwrap_or_else(|| seed.clone()));
+        let leaders = view.owners.iter();
+        let leaders = leaders.map(|owner| self.note_broker(owner.addr.as_deref().unwrap_or(&seed)));
         self.leaders.replace((0..).zip(leaders).collect());
         Ok(())
     }
 
-    /// The connection to one broker, which is made again if it has ended.
-    pub async fn connection(&self, addr: &str) -> Attempt<Rc<Connection>> {
-        let dial = {
-            let mut brokers = self.brokers.borrow_mut();
-            let dial = brokers.entry(addr.to_owned()).or_default();
-            if dial
-                .get()
-                .is_some_and(|it| !it.as_ref().is_ok_and(|it| it.quic.close_reason().is_none()))
-            {
-                *dial = Dial::default();
-            }
-            Rc::clone(dial)
-        };
-        let connect = async || self.in_time(self.dialler.dial(addr)).await.map(Rc::new);
-        dial.get_or_init(connect).await.clone()
+    /// Returns the one copy of the address, which all its shards share.
+    fn note_broker(&self, addr: &str) -> Rc<str> {
+        let mut brokers = self.brokers.borrow_mut();
+        let known = brokers.get_key_value(addr);
+        let addr = known.map_or_else(|| addr.into(), |(known, _)| Rc::clone(known));
+        brokers.entry(Rc::clone(&addr)).or_default();
+        addr
     }
 
+    fn open_connection(&self, addr: &str) -> Option<Rc<Connection>> {
+        let connection = self.brokers.borrow().get(addr)?.clone();
+        connection.filter(|connection| connection.link.is_open())
+    }
+
+    /// The connection to one broker, which is made again if it has ended.
+    pub async fn connection(&self, addr: &str) -> Attempt<Rc<Connection>> {
+        if let Some(connection) = self.open_connection(addr) {
+            return Ok(connection);
+        }
+        let addr = self.note_broker(addr);
+        let pool = Rc::clone(&self.pool);
+        let connect = Connection::to(Rc::clone(&addr), pool, Arc::clone(&self.login));
+        let new = self.in_time(connect).await?;
+        // Another request may have waited for the same handshake.
+        let connection = self.open_connection(&addr).unwrap_or_else(|| Rc::new(new));
+        let mut brokers = self.brokers.borrow_mut();
+        brokers.insert(addr, Some(Rc::clone(&connection)));
+        Ok(connection)
+    }
+
+    /// [`Self::connection`], but does not wait out the handshake with a dead leader.
+    async fn connection_to_leader(&self, addr: &str) -> Attempt<Rc<Connection>> {
+        if let Some(connection) = self.open_connection(addr) {
+            return Ok(connection);
+        }
+        let connect = Box::pin(self.connection(addr));
+        if self.brokers.borrow().len() == 1 {
+            return connect.await;
+        }
+        let silent = || Fault::Lost(format!("{addr}: timed out"));
+        let connected = self.clock.timeout(DIAL_PATIENCE, connect).await;
+        connected.ok_or_else(silent)?
+    }
+
+    /// Ends the QUIC streams that are kept for later requests, which makes room in a shared pool.
+    pub fn end_idle_streams(&self) {
+        self.brokers
+            .borrow_mut()
+            .values_mut()
+            .for_each(|connection| *connection = None);
+    }
+
+    /// Closes all connections of the pool, which ends their subscriptions and polls at once.
     pub async fn close(&self) {
-        let brokers = self.brokers.take();
-        let open = brokers.values().filter_map(|it| it.get()?.as_ref().ok());
-        join_all(open.map(|connection| connection.close())).await;
+        self.pool.close().await;
     }
 
     /// All shards, or the chosen one. Call [`Self::discover`] first.
@@ -169,7 +237,13 @@ impl Client {
 
     /// Runs `work`, which blocks this thread, as a write to a pager does. Its time counts towards no timeout.
     pub fn blocking<T>(&self, work: impl FnOnce() -> T) -> T {
-        self.clock.stop_during(work)
+        let _stop = self.stop_clock();
+        work()
+    }
+
+    /// For an owner that does not poll the client's requests for a while. That time counts towards no timeout.
+    pub fn stop_clock(&self) -> ClockStop<'_> {
+        self.clock.stop()
     }
 
     /// Awaits something other than a broker in an attempt of [`Self::at_leader`], without prolonging the outage.
@@ -194,29 +268,46 @@ impl Client {
     pub async fn at_leader<T>(
         &self,
         shard: u32,
+        attempt: impl AsyncFnMut(&Connection, &Outage) -> Attempt<T>,
+    ) -> Attempt<T> {
+        self.at_leader_within(self.timeout, shard, attempt).await
+    }
+
+    /// [`Self::at_leader`] that gives up after an outage of `timeout`.
+    pub async fn at_leader_within<T>(
+        &self,
+        timeout: Duration,
+        shard: u32,
         mut attempt: impl AsyncFnMut(&Connection, &Outage) -> Attempt<T>,
     ) -> Attempt<T> {
         let outage = Outage::default();
         loop {
             let leader = self.leaders.borrow().get(&shard).cloned();
-            let addr = leader.unwrap_or_else(|| self.other_than(String::new()));
-            let token_serial = self.dialler.login.current().serial;
+            let addr = leader.unwrap_or_else(|| self.other_than("".into()));
+            let token_serial = self.login.current().serial;
             let fault =
-                match async { attempt(&*self.connection(&addr).await?, &outage).await }.await {
+                match async { attempt(&*self.connection_to_leader(&addr).await?, &outage).await }
+                    .await
+                {
                     Ok(done) => return Ok(done),
                     Err(fault) => fault,
                 };
             let since = outage.0.get().unwrap_or_else(|| self.clock.now());
             outage.0.set(Some(since));
             let failed_for = self.clock.since(since);
-            if failed_for >= self.timeout {
+            let timeout = if fault.has_code(ErrorCode::Overloaded) {
+                timeout.min(self.overload_timeout)
+            } else {
+                timeout
+            };
+            if failed_for >= timeout {
                 return Err(match fault {
                     Fault::Lost(why) => Fault::Lost(format!("shard {shard}: {why}")),
                     other => other,
                 });
             }
             if fault.is_about_token() {
-                let renewal = self.dialler.login.wait_for_other_than(token_serial);
+                let renewal = self.login.wait_for_other_than(token_serial);
                 if self.clock.timeout(self.timeout, renewal).await == Some(true) {
                     continue;
                 }
@@ -228,22 +319,20 @@ impl Client {
             let next = match &fault {
                 Fault::Refused(it) if it.class() == Some(RetryClass::RetryAfter) => {
                     let wanted_ms = it.detail.as_ref().and_then(|it| it.retry_after_ms);
-                    pause = wanted_ms
-                        .map_or(pause, Duration::from_millis)
-                        .min(self.timeout);
+                    pause = wanted_ms.map_or(pause, Duration::from_millis).min(timeout);
                     addr
                 }
-                Fault::Moved(Some(leader)) => leader.clone(),
+                Fault::Moved(Some(leader)) => self.note_broker(leader),
                 _ => self.other_than(addr),
             };
-            tracing::debug!(shard, ?fault, next, "trying again");
+            tracing::debug!(shard, ?fault, %next, "trying again");
             self.leaders.borrow_mut().insert(shard, next);
             tokio::time::sleep(pause).await;
         }
     }
 
     /// Any broker names the leader. A random one, since some may be cut off and name an old leader forever.
-    fn other_than(&self, addr: String) -> String {
+    fn other_than(&self, addr: Rc<str>) -> Rc<str> {
         use rand::seq::IteratorRandom;
         let other = self
             .brokers
@@ -274,11 +363,11 @@ impl Client {
             }
         );
         // The wait for earlier subscriptions has no limit: their answers queue behind the events of a backlog.
-        let _turn = broker.subscribes.acquire().await;
+        let _turn = broker.link.subscribes.acquire().await;
         let subscribe = broker.subscribe(encode(&request)?);
         let answer = self.in_time(async { Ok(subscribe.await) }).await;
         // The event stream of a late answer would never be read, and would fill the connection's window.
-        answer.inspect_err(|_| broker.quic.close(0u32.into(), b""))?
+        answer.inspect_err(|_| broker.quic().close(0u32.into(), b""))?
     }
 
     /// The answer of the shard's leader to a request that may be repeated.
@@ -292,5 +381,25 @@ impl Client {
             self.in_time(broker.call(frame.clone())).await
         })
         .await
+    }
+
+    /// The answer of the shard's leader to a write that must not be repeated once it may have been applied.
+    pub(crate) async fn call_once<A: Message + DeserializeOwned>(
+        &self,
+        shard: u32,
+        request: &impl Message,
+    ) -> Attempt<A> {
+        let frame = encode(request)?;
+        let attempt = async |broker: &Connection, _: &Outage| {
+            let is_sent = Cell::new(false);
+            let call = broker.call_noting(frame.clone(), &is_sent);
+            match self.in_time(call).await {
+                Err(fault) if is_sent.get() && fault.is_unknown() => {
+                    Err(Fault::Unknown(Box::new(fault)))
+                }
+                answer => answer,
+            }
+        };
+        self.at_leader(shard, attempt).await
     }
 }

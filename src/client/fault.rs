@@ -32,6 +32,15 @@ pub enum Fault {
     /// The stream, cache or shard does not exist.
     #[error("{0}")]
     Missing(String),
+    /// The caller has asked for something that cannot be, such as an offset beyond the end.
+    #[error("{0}")]
+    Invalid(String),
+    /// Records that the caller has asked for are gone.
+    #[error("{0}")]
+    Deleted(String),
+    /// A write may have been applied, and is not repeated.
+    #[error("{0}")]
+    Unknown(Box<Fault>),
     /// Any other error that a further attempt cannot mend, also one of the caller's own.
     #[error("{0}")]
     Fatal(Arc<dyn std::error::Error + Send + Sync>),
@@ -48,9 +57,9 @@ impl Fault {
         Self::Lost(why.to_string())
     }
 
-    pub fn lost_batches() -> Self {
+    pub(crate) fn lost_batches() -> Self {
         Self::failed(
-            "the shard no longer knows of lines that it had acknowledged; a failover can lose them unless the stream's consistency is quorum",
+            "the shard no longer knows of records that it had acknowledged; a failover can lose them unless the stream's consistency is quorum",
         )
     }
 
@@ -67,12 +76,16 @@ impl Fault {
                 refusal.class() != Some(RetryClass::Fatal)
                     && !self.has_code(ErrorCode::NotFound)
                     && !self.has_code(ErrorCode::StaleClaim)
+                    && !self.has_code(ErrorCode::StaleWidth)
             }
             Self::OutOfRange(_)
+            | Self::Unknown(_)
             | Self::UnknownProducer
             | Self::Unsupported
             | Self::Untrusted(_)
             | Self::Missing(_)
+            | Self::Invalid(_)
+            | Self::Deleted(_)
             | Self::Fatal(_) => false,
         }
     }
@@ -115,7 +128,7 @@ impl Fault {
     /// Whether a write that ended so may have been applied.
     pub fn is_unknown(&self) -> bool {
         match self {
-            Self::Lost(_) => true,
+            Self::Lost(_) | Self::Unknown(_) => true,
             Self::Refused(it) => it.class().is_none_or(|it| it == RetryClass::OutcomeUnknown),
             Self::Moved(_)
             | Self::OutOfRange(_)
@@ -123,6 +136,8 @@ impl Fault {
             | Self::Unsupported
             | Self::Untrusted(_)
             | Self::Missing(_)
+            | Self::Invalid(_)
+            | Self::Deleted(_)
             | Self::Fatal(_) => false,
         }
     }

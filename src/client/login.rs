@@ -1,9 +1,12 @@
 //! The `auth` frame that opens every QUIC stream, and the renewal of its token.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use felix_uring_protocol::ids::TenantId;
 use felix_uring_protocol::wire::client::messages::Auth;
+use felix_uring_protocol::wire::client::{Features, Flags};
 use parking_lot::Mutex;
 
 use crate::{Attempt, encode};
@@ -20,7 +23,8 @@ pub(crate) struct Token {
     pub frame: Bytes,
 }
 
-pub(crate) struct Login(Mutex<State>);
+/// A tenant and its token.
+pub struct Login(Mutex<State>);
 
 struct State {
     auth: Auth,
@@ -45,23 +49,36 @@ impl State {
 }
 
 impl Login {
-    pub(crate) fn new(auth: Auth) -> Attempt<Self> {
+    /// Offers every feature but the names of publishers, which no caller shows.
+    pub fn with_token(tenant: &TenantId, token: &str) -> Attempt<Arc<Self>> {
+        let (low, high) = Features::ALL.without(Features::GROUP_PUBLISHER).to_words();
+        Self::new(Auth {
+            tenant_id: tenant.to_string(),
+            token: token.to_owned(),
+            client_flags: Some(Flags::ALL.bits() & !Flags::EVENT_PUBLISHER.bits()),
+            client_features: Some(low),
+            client_features_hi: Some(high),
+        })
+    }
+
+    pub fn new(auth: Auth) -> Attempt<Arc<Self>> {
         let frame = encode(&auth)?;
-        Ok(Self(Mutex::new(State {
+        Ok(Arc::new(Self(Mutex::new(State {
             auth,
             token: Token { serial: 0, frame },
             source: None,
             renewed_at: Instant::now(),
-        })))
+        }))))
     }
 
-    pub(crate) fn renew_from(&self, source: Source) {
-        self.0.lock().source = Some(source);
+    /// Takes later tokens from `source`. While that returns `None`, the last token stays in use.
+    pub fn renew_from(&self, source: impl Fn() -> Option<String> + Send + 'static) {
+        self.0.lock().source = Some(Box::new(source));
     }
 
     pub(crate) fn current(&self) -> Token {
         let mut state = self.0.lock();
-        if state.renewed_at.elapsed() >= RENEWAL_PERIOD {
+        if state.source.is_some() && state.renewed_at.elapsed() >= RENEWAL_PERIOD {
             state.renew();
         }
         state.token.clone()

@@ -22,7 +22,12 @@ pub enum Lookup {
 
 impl Client {
     /// `max_records` of 0 is as many as fit a page.
-    pub fn read_request(&self, shard: u32, offsets: Range<u64>, max_records: u64) -> StreamRead {
+    pub(crate) fn read_request(
+        &self,
+        shard: u32,
+        offsets: Range<u64>,
+        max_records: u64,
+    ) -> StreamRead {
         let (from, end) = (offsets.start, Some(offsets.end));
         let max_bytes = if max_records == 1 { 1 } else { PAGE_BYTES };
         request!(
@@ -40,7 +45,7 @@ impl Client {
     }
 
     /// Reads at most one record at `broker`, in an attempt of [`Self::at_leader`].
-    pub async fn read_first(
+    pub(crate) async fn read_first(
         &self,
         broker: &Connection,
         shard: u32,
@@ -51,7 +56,7 @@ impl Client {
     }
 
     /// The events at `offsets`; `None` unless the shard has all those offsets and one page holds them.
-    pub async fn read_in_one_page(
+    pub(crate) async fn read_in_one_page(
         &self,
         shard: u32,
         offsets: Range<u64>,
@@ -128,7 +133,7 @@ impl Client {
     }
 
     /// Where the last `count` records among `offsets` begin. They are counted, because some offsets hold no event.
-    pub async fn start_of_last(
+    pub(crate) async fn start_of_last(
         &self,
         shard: u32,
         offsets: Range<u64>,

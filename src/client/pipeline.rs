@@ -9,6 +9,7 @@ use felix_uring_protocol::wire::client::messages::GroupRecords;
 use quinn::SendStream;
 use tokio::sync::{Mutex, OnceCell, oneshot};
 
+use crate::pool::Slot;
 use crate::{Attempt, Connection, Fault, Frames};
 
 /// The unanswered requests that a broker takes on one QUIC stream.
@@ -24,6 +25,7 @@ pub(crate) struct Pipeline {
     /// By request id. `None` once the stream has failed.
     waiting: RefCell<Option<BTreeMap<u64, oneshot::Sender<()>>>>,
     token_serial: u64,
+    slot: Slot,
 }
 
 impl Pipeline {
@@ -65,10 +67,11 @@ impl Pipeline {
 impl Connection {
     /// Sends a `group_poll` for no records, and returns when it is answered. At most one with each `request_id` may be in
     /// flight, and 64 consecutive ids share a QUIC stream.
-    pub async fn wait_for_group(&self, request_id: u64, request: Bytes) -> Attempt<()> {
+    pub(crate) async fn wait_for_group(&self, request_id: u64, request: Bytes) -> Attempt<()> {
         let token_serial = self.login.current().serial;
-        let is_spent =
-            |it: &Pipeline| it.token_serial != token_serial || it.waiting.borrow().is_none();
+        let is_spent = |it: &Pipeline| {
+            it.token_serial != token_serial || it.waiting.borrow().is_none() || it.slot.has_ended()
+        };
         let pipeline = {
             let mut pipelines = self.pipelines.borrow_mut();
             let pipeline = pipelines.entry(request_id / REQUESTS).or_default();
@@ -84,6 +87,7 @@ impl Connection {
                 answers: stream.answers.into(),
                 waiting: Some(BTreeMap::new()).into(),
                 token_serial: stream.token_serial,
+                slot: stream.slot,
             })
         };
         let pipeline = pipeline.get_or_try_init(open).await?;

@@ -41,6 +41,7 @@ macro_rules! named_enum {
     };
 }
 
+pub mod first_offsets;
 pub mod hash;
 pub mod home;
 pub mod host_port;

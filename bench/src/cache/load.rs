@@ -327,7 +327,7 @@ pub(super) async fn delete_keys(plan: &CachePlan, keys: usize) -> Result<()> {
     let mut workers = tokio::task::JoinSet::new();
     for first in 0..READERS {
         let mut session = Session::open(plan, &connection).await?;
-        workers.spawn(async move {
+        workers.spawn_local(async move {
             for key in (first..keys).step_by(READERS) {
                 if let Reply::Refused(why) = session.delete(key as u64).await? {
                     bail!(why);

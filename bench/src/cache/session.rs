@@ -64,10 +64,9 @@ pub(crate) async fn connect_with(
     features: Features,
     idle_timeout: Duration,
 ) -> Result<Connection> {
-    let dialler = plan.broker.dialler(features, idle_timeout)?;
-    Ok(dialler
-        .dial(&plan.broker.host_port(plan.broker.addr))
-        .await?)
+    let broker = &plan.broker;
+    let addr = broker.host_port(broker.addr).into();
+    Ok(Connection::to(addr, broker.pool(idle_timeout), broker.login(features)?).await?)
 }
 
 /// Sends a request about a key, with the session's tenant, namespace, cache and next request id.

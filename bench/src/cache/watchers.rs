@@ -115,11 +115,11 @@ pub(super) fn run(
         };
         let mut tasks = JoinSet::new();
         for (session, key) in watching {
-            tasks.spawn(schedule.watch(session, key));
+            tasks.spawn_local(schedule.watch(session, key));
         }
         for writer in 0..WRITERS {
             let session = Session::open(&at, &writing).await?;
-            tasks.spawn(schedule.write(session, writer, args.value_bytes as usize));
+            tasks.spawn_local(schedule.write(session, writer, args.value_bytes as usize));
         }
         tokio::time::sleep_until(schedule.begins.into()).await;
         let cpu_before_s = cpu_seconds(pid);

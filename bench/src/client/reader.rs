@@ -6,11 +6,14 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use felix_uring_client::{Attempt, Client, Connection, Dialler, Fault, Subscription, encode};
+use felix_uring_client::{
+    Attempt, Client, Connection, Dialler, Fault, Login, Pool, Subscription, encode,
+};
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Namespace, ShardKind, StreamName, TenantId};
 use felix_uring_protocol::wire::client::messages::{
@@ -49,13 +52,20 @@ pub(crate) struct ReadPlan {
 }
 
 impl ReadPlan {
-    pub(crate) fn dialler(&self, features: Features, idle_timeout: Duration) -> Attempt<Dialler> {
-        let auth = auth_message(&self.names, Features::ERROR_CODES | features);
+    pub(crate) fn login(&self, features: Features) -> Attempt<Arc<Login>> {
+        Login::new(auth_message(&self.names, Features::ERROR_CODES | features))
+    }
+
+    pub(crate) fn pool(&self, idle_timeout: Duration) -> Rc<Pool> {
         let fixed_name = match &self.server_name {
             ServerName::Fixed(name) => Some(name.clone()),
             ServerName::Host(_) => None,
         };
-        Dialler::new(Arc::clone(&self.tls), fixed_name, &auth, idle_timeout)
+        Pool::exclusive(Dialler::new(
+            Arc::clone(&self.tls),
+            fixed_name,
+            idle_timeout,
+        ))
     }
 
     /// What a [`Dialler`] of this plan is given to reach `addr`.
@@ -85,15 +95,18 @@ impl ReadPlan {
             namespace: Namespace::new(&self.names.namespace).map_err(Fault::failed)?,
             name: StreamName::new(&self.names.stream).map_err(Fault::failed)?,
         };
-        let dialler = self.dialler(
-            Features::REDIRECT | Features::SUBSCRIPTION_LAGGED,
-            IDLE_TIMEOUT,
-        )?;
+        let login = self.login(Features::REDIRECT | Features::SUBSCRIPTION_LAGGED)?;
         if let Some(file) = token_file {
-            dialler.renew_token_from(move || file.read());
+            login.renew_from(move || file.read());
         }
         let seeds: Vec<_> = seeds.iter().map(|seed| self.host_port(*seed)).collect();
-        Ok(Client::new(name, dialler, &seeds, timeout))
+        Ok(Client::new(
+            name,
+            self.pool(IDLE_TIMEOUT),
+            login,
+            &seeds,
+            timeout,
+        ))
     }
 
     /// Does `work` on a thread of its own, since the caller may be in a runtime already.
@@ -122,13 +135,17 @@ impl ReadPlan {
 
     fn load_error(&self, fault: Fault) -> LoadError {
         match fault {
-            Fault::Lost(_) | Fault::Moved(_) | Fault::Untrusted(_) => LoadError::Unreachable {
-                addr: self.addr,
-                reason: fault.to_string(),
-            },
+            Fault::Lost(_) | Fault::Moved(_) | Fault::Unknown(_) | Fault::Untrusted(_) => {
+                LoadError::Unreachable {
+                    addr: self.addr,
+                    reason: fault.to_string(),
+                }
+            }
             Fault::Refused(refusal) => LoadError::Refused(refusal_text(&refusal)),
             Fault::OutOfRange(_)
             | Fault::Missing(_)
+            | Fault::Invalid(_)
+            | Fault::Deleted(_)
             | Fault::UnknownProducer
             | Fault::Unsupported => LoadError::Refused(fault.to_string()),
             Fault::Fatal(error) => LoadError::setup(error),

@@ -90,7 +90,7 @@ fn auth_frame(plan: &CachePlan) -> Bytes {
 pub(super) fn fill(plan: &CachePlan, data: &Data) -> Result<()> {
     block_on(async {
         let connection = connect(plan).await?;
-        let (mut send, recv) = connection.quic.open_bi().await?;
+        let (mut send, recv) = connection.quic().open_bi().await?;
         let achieved = Rc::new(RefCell::new(Achieved::default()));
         let counted = Rc::clone(&achieved);
         spawn_local(async move { drain(recv, &counted).await });
@@ -141,7 +141,7 @@ pub(super) fn make(
         for _ in 0..CONNECTIONS {
             let connection = connect_with(plan, Features::ERROR_CODES, IDLE_TIMEOUT).await?;
             // Only the windows of its QUIC streams limit what this client lets a broker send.
-            connection.quic.set_receive_window(quinn::VarInt::MAX);
+            connection.quic().set_receive_window(quinn::VarInt::MAX);
             connections.push(connection);
         }
         for (index, connection) in connections.iter().enumerate() {
@@ -149,10 +149,10 @@ pub(super) fn make(
             // stall all four.
             let reads = index > 0;
             for _ in 0..STREAMS {
-                spawn_local(Rc::clone(&noise).send(connection.quic.clone(), reads));
+                spawn_local(Rc::clone(&noise).send(connection.quic().clone(), reads));
             }
             if reads {
-                spawn_local(Rc::clone(&noise).read_events(connection.quic.clone()));
+                spawn_local(Rc::clone(&noise).read_events(connection.quic().clone()));
             }
         }
         while !control.is_over.load(Ordering::Relaxed) {

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
+use felix_uring_protocol::first_offsets::{OFFSET_STEP, OFFSETS_PER_USE};
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use felix_uring_protocol::limits::MAX_STREAM_SHARDS;
@@ -27,12 +28,6 @@ use crate::{Catalog, Consistency};
 /// The generations skipped between two uses of a name. A promotion may raise a shard's generation after the removal has
 /// read it, and the next use must still start higher.
 const REMOVAL_MARGIN: u64 = 1000;
-/// The offsets that a use of a name may have taken if nobody knows where its logs end: their end offsets are not in the
-/// catalog, and their brokers may be dead.
-pub const OFFSETS_PER_USE: u64 = 100_000_000_000_000;
-/// Every use begins at a multiple of this. If the end of a use is known, the next begins at least half a step above it,
-/// which covers what the leaders acknowledge until they learn of the removal.
-pub const OFFSET_STEP: u64 = OFFSETS_PER_USE / 10;
 /// Keeps all offsets within `i64`, because some clients store them in signed integers.
 pub const MAX_FIRST_OFFSET: u64 = i64::MAX as u64 - OFFSETS_PER_USE;
 /// The longest that a leader which has missed a removal can keep serving on its lease, after its followers have

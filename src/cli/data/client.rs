@@ -8,35 +8,55 @@ use std::time::Duration;
 use clap::Args;
 use felix_uring_catalog::HostPort;
 use felix_uring_catalog::auth::Credential;
-use felix_uring_client::{Client, Dialler, Fault};
+use felix_uring_client::{Client, Dialler, Fault, Login, Pool, each_shard};
 use felix_uring_protocol::limits::MAX_CREDENTIAL_BYTES;
-use felix_uring_protocol::wire::client::messages::Auth;
-use felix_uring_protocol::wire::client::{ErrorCode, Features, Flags};
+use felix_uring_protocol::wire::client::ErrorCode;
 use felix_uring_server::tls::CLIENT_ALPN;
 use felix_uring_server::tls::admin::{client_config, system_client_config};
-use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::{CommandError, Exit, Name, Result};
 use crate::manage::seconds;
 
-/// Shards that are asked at once.
-const PARALLEL_SHARDS: usize = 32;
 /// A broker that is silent for so long is taken for dead.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 // The variables are those of felixctl.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Connection")]
-pub(super) struct ClientArgs {
+pub(crate) struct BrokerArgs {
     /// The client ports of one or more brokers, with commas between them
     #[arg(long, env = "FELIX_BROKERS", value_name = "HOST:PORT", value_delimiter = ',', value_parser = |it: &str| HostPort::parse(it.trim()))]
-    addr: Vec<HostPort>,
+    pub addr: Vec<HostPort>,
     /// The authority of the brokers' certificates [default: this host's authorities]
     #[arg(long, env = "FELIX_CA_FILE", value_name = "FILE")]
     ca: Option<PathBuf>,
     /// The name in those certificates [default: each broker's host]
     #[arg(long, env = "FELIX_SERVER_NAME", value_name = "NAME")]
     server_name: Option<String>,
+}
+
+impl BrokerArgs {
+    pub(crate) fn dialler(&self) -> Result<Dialler> {
+        let tls = self
+            .ca
+            .as_deref()
+            .map_or_else(system_client_config, client_config)
+            .map_err(CommandError::usage)?;
+        let mut tls = rustls::ClientConfig::clone(&tls);
+        tls.alpn_protocols = vec![CLIENT_ALPN.to_vec()];
+        Ok(Dialler::new(
+            Arc::new(tls),
+            self.server_name.clone(),
+            IDLE_TIMEOUT,
+        ))
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Connection")]
+pub(super) struct ClientArgs {
+    #[command(flatten)]
+    brokers: BrokerArgs,
     /// A token of the tenant. Other users of this host can see a flag, so prefer the variable
     #[arg(long, env = "FELIX_AUTH_TOKEN", hide_env_values = true, value_parser = crate::token::credential)]
     token: Option<Credential>,
@@ -69,34 +89,25 @@ impl ClientArgs {
             Some(path) => Some(read_token(path)?),
             None => self.token.clone(),
         };
-        let token = token.filter(|_| !self.addr.is_empty()).ok_or_else(|| CommandError::usage(
+        let token = token.filter(|_| !self.brokers.addr.is_empty()).ok_or_else(|| CommandError::usage(
             "give --addr and --token, or set FELIX_BROKERS and FELIX_AUTH_TOKEN; for a local cluster, source the file env in its directory"))?;
-        let tls = self
-            .ca
-            .as_deref()
-            .map_or_else(system_client_config, client_config)
-            .map_err(CommandError::usage)?;
-        // No command shows who has published a record.
-        let (low, high) = Features::ALL.without(Features::GROUP_PUBLISHER).to_words();
-        let auth = Auth {
-            tenant_id: name.tenant.to_string(),
-            token: token.expose().to_owned(),
-            client_flags: Some(Flags::ALL.bits() & !Flags::EVENT_PUBLISHER.bits()),
-            client_features: Some(low),
-            client_features_hi: Some(high),
-        };
-        let mut tls = rustls::ClientConfig::clone(&tls);
-        tls.alpn_protocols = vec![CLIENT_ALPN.to_vec()];
-        let dialler = Dialler::new(Arc::new(tls), self.server_name.clone(), &auth, IDLE_TIMEOUT)?;
+        let pool = Pool::exclusive(self.brokers.dialler()?);
+        let login = Login::with_token(&name.tenant, token.expose())?;
         // A pipe can be read only once.
         if let Some(path) = self.token_file.clone().filter(|path| path.is_file()) {
-            dialler.renew_token_from(move || {
+            login.renew_from(move || {
                 let token = read_token(&path).ok()?;
                 Some(token.expose().to_owned())
             });
         }
         let timeout = Duration::from_secs(self.timeout.max(1));
-        Ok(Client::new(name.clone(), dialler, &self.addr, timeout))
+        Ok(Client::new(
+            name.clone(),
+            pool,
+            login,
+            &self.brokers.addr,
+            timeout,
+        ))
     }
 }
 
@@ -128,14 +139,16 @@ impl From<Fault> for CommandError {
             );
         }
         let exit = match &fault {
-            Fault::Lost(_) | Fault::Moved(_) => Exit::Unreachable,
+            Fault::Lost(_) | Fault::Moved(_) | Fault::Unknown(_) => Exit::Unreachable,
             // A quota or a full disk is an answer, not an outage.
             Fault::Refused(_) if fault.has_code(ErrorCode::Overloaded) => Exit::Failed,
             Fault::Refused(_) if fault.is_transient() => Exit::Unreachable,
             Fault::Untrusted(_) => Exit::Refused,
-            Fault::Missing(_) => Exit::Usage,
+            Fault::Missing(_) | Fault::Invalid(_) => Exit::Usage,
+
             Fault::Refused(_)
             | Fault::OutOfRange(_)
+            | Fault::Deleted(_)
             | Fault::UnknownProducer
             | Fault::Unsupported => Exit::Failed,
             Fault::Fatal(error) => error
@@ -160,14 +173,10 @@ pub(super) fn lookup_error(fault: Fault) -> CommandError {
     error
 }
 
-/// Does `work` for several shards at once, and returns the results in order.
+/// [`each_shard`] for work that fails as a command does.
 pub(super) async fn each<S, T>(
     shards: impl IntoIterator<Item = S>,
     work: impl AsyncFn(S) -> Result<T>,
 ) -> Result<Vec<T>> {
-    stream::iter(shards)
-        .map(|it| work(it))
-        .buffered(PARALLEL_SHARDS)
-        .try_collect()
-        .await
+    each_shard(shards, work).await
 }

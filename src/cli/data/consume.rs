@@ -5,10 +5,10 @@ use std::io::Write;
 use std::time::Duration;
 
 use clap::Args;
+use felix_uring_client::PositionOrAge;
 
 use super::client::ClientArgs;
-use super::clock::PositionOrAge;
-use super::{Name, Result, reader, stream_name, worker};
+use super::{Name, Result, printer, stream_name, worker};
 use crate::manage::seconds;
 
 pub(super) const HELP: &str = "Examples:\n  \
@@ -75,7 +75,7 @@ impl Consume {
             .with(&self.name, async |client| match &self.group {
                 _ if self.count == Some(0) => Ok(()),
                 Some(group) => worker::run(self, client, group).await,
-                None => reader::run(self, client, out).await,
+                None => printer::run(self, client, out).await,
             })
             .await
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 
 use clap::{Args, Subcommand};
-use felix_uring_client::{Client, request};
+use felix_uring_client::{Client, Member, Position, PositionOrAge, request};
 use felix_uring_protocol::wire::client::ErrorCode;
 use felix_uring_protocol::wire::client::messages::{
     GroupDelete, GroupDeleted, GroupDescribe, GroupInfo, GroupList, GroupPage, GroupPosition,
@@ -14,13 +14,10 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::client::{each, lookup_error};
-use super::clock::PositionOrAge;
 use super::guard::{Findings, Guard};
 use super::letters::{Change, Chosen};
 use super::members::{Described, ask_status, table_of};
-use super::position::Position;
 use super::target::{Output, Target};
-use super::worker::ask_defaults;
 use super::{CommandError, Result};
 use crate::status::table;
 
@@ -325,7 +322,7 @@ impl Named {
     async fn seek(&self, client: &Client, to: PositionOrAge, guard: &Guard) -> Result<Output> {
         let shards = client.shards(self.target.shard)?;
         let position = to.dated(client, shards.start).await?.position;
-        position.check_shards(&shards)?;
+        position.check_shards(&shards, "--shard")?;
         let moves = each(shards, async |shard| {
             self.plan_move(client, shard, position).await
         })
@@ -460,7 +457,10 @@ impl Named {
     /// Whether the stream's `keep_for` names the group. A broker that does not say is no reason to refuse a change.
     async fn is_kept(&self, client: &Client) -> Option<bool> {
         let shard = self.target.shard.unwrap_or(0);
-        let defaults = ask_defaults(client, &self.group, shard).await.ok()?;
+        let defaults = Member::new(client, &self.group)
+            .defaults(shard)
+            .await
+            .ok()?;
         Some(defaults.kept)
     }
 

@@ -2,14 +2,13 @@
 
 use std::borrow::Cow;
 
+use felix_uring_client::Layout;
 use felix_uring_protocol::text::without_byte_order_mark;
 use felix_uring_protocol::wire::client::Blob;
 use felix_uring_protocol::wire::routing::Routing;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
-
-use super::layout::Layout;
 
 /// Makes rpk print keys and values without loss.
 const RPK_FORMAT: &str =

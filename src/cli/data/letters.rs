@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::io::Write;
 
 use clap::{ArgGroup, Args};
-use felix_uring_client::{Client, Connection, Fault, Lookup, Outage, request};
+use felix_uring_client::{Client, Connection, Fault, Lookup, Outage, Record, request};
 use felix_uring_protocol::wire::client::ErrorCode;
 use felix_uring_protocol::wire::client::messages::{
     CacheOk, GroupDeadLetterList, GroupDeadLetters, GroupDiscard, GroupRedrive, GroupSkip,
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::client::{each, lookup_error};
 use super::group::{Named, count_redriven, describe};
-use super::print::{Format, Record, escaped};
+use super::print::{Format, escaped};
 use super::target::{Consent, Output};
 use super::{CommandError, Result};
 use crate::exit::output_error;

@@ -5,13 +5,13 @@ use std::io::{BufRead, ErrorKind, Read};
 use std::ops::Range;
 
 use bytes::Bytes;
+use felix_uring_client::Layout;
 use felix_uring_protocol::limits::MAX_RECORD_BYTES;
 use felix_uring_protocol::text::without_byte_order_mark;
 use felix_uring_protocol::wire::internal::Payloads;
 use felix_uring_protocol::wire::routing::shard_for_key;
 
 use super::import::{Destination, Dropped, Line, parse_json};
-use super::layout::Layout;
 
 /// The most that one read takes, and so about the size of a batch.
 pub(super) const READ_BYTES: usize = 256 << 10;
@@ -272,7 +272,7 @@ impl Splitter {
         for (number, record) in (self.lines_done + 1..).zip(records) {
             let Some(record) = record else { continue };
             let key = self.key_of(record)?;
-            let shard = shard_for_key(key, self.layout.shards, self.layout.routing);
+            let shard = self.layout.shard_of(key);
             let (_, records, lines) =
                 by_shard
                     .entry(shard)

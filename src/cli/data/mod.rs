@@ -2,20 +2,16 @@
 
 mod cache;
 mod client;
-mod clock;
 mod consume;
 mod group;
 mod guard;
 mod import;
-mod layout;
 mod letters;
 mod lines;
 mod members;
-mod position;
 mod print;
-mod producer;
+mod printer;
 mod publish;
-mod reader;
 pub mod signals;
 mod target;
 mod trim;
@@ -28,6 +24,7 @@ use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardKind;
 
 use super::exit::{CommandError, Exit};
+pub(crate) use client::BrokerArgs;
 pub use client::read_token;
 
 type Result<T> = std::result::Result<T, CommandError>;
@@ -43,7 +40,7 @@ pub(super) enum Command {
     /// List, describe, move and delete consumer groups, and handle their dead letters
     #[command(subcommand, after_help = group::HELP)]
     Group(group::Group),
-    /// Read and write the keys of a cache
+    /// Read and write the keys and counters of a cache
     #[command(subcommand, after_help = cache::HELP)]
     Cache(cache::Cache),
     /// Delete the oldest records of a stream, or all

@@ -2,16 +2,11 @@
 
 use std::io::{self, IsTerminal, Write};
 
-use bytes::Bytes;
-use felix_uring_client::{Attempt, Client};
+use felix_uring_client::{Attempt, Client, Layout, Record, format_time_us};
 use felix_uring_protocol::wire::client::Blob;
 use felix_uring_protocol::wire::routing::Routing;
 use felix_uring_server::logging::one_line;
 use serde::Serialize;
-use time::OffsetDateTime;
-use time::macros::format_description;
-
-use super::layout::Layout;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Format {
@@ -19,13 +14,6 @@ pub(super) enum Format {
     Escaped,
     /// Each line names the layout of its stream, so that `publish` can tell whether a copy would split keys.
     Json(Layout),
-}
-
-pub(super) struct Record {
-    pub shard: u32,
-    pub offset: u64,
-    pub time_us: u64,
-    pub payload: Bytes,
 }
 
 #[derive(Serialize)]
@@ -78,14 +66,6 @@ impl Format {
         }
         out.write_all(b"\n")
     }
-}
-
-/// `None` for a time beyond the year 9999.
-pub(super) fn format_time_us(time_us: u64) -> Option<String> {
-    let form =
-        format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:6]Z");
-    let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(time_us) * 1000).ok()?;
-    time.format(form).ok()
 }
 
 /// Text that cannot steer a terminal.

@@ -10,15 +10,13 @@ use std::path::PathBuf;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use felix_uring_client::Client;
+use felix_uring_client::{Client, Layout, Parcel, Producer, Unstored};
 use futures_util::future::{join, join_all};
 use serde_json::json;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
 
 use super::client::ClientArgs;
-use super::layout::Layout;
 use super::lines::{Batch, Keys, READ_BYTES, Splitter, add_lines, read_whole};
-use super::producer::{Producer, Queued};
 use super::{CommandError, Name, Result, signals, stream_name};
 use crate::exit::output_error;
 
@@ -61,6 +59,12 @@ pub(crate) struct Publish {
 
 type Input = mpsc::Receiver<std::result::Result<Vec<Batch>, String>>;
 
+/// The numbers of a parcel's lines, and its part of [`QUEUED_BYTES`].
+struct Queued<'a> {
+    lines: Vec<Range<u64>>,
+    _room: Option<SemaphorePermit<'a>>,
+}
+
 impl Publish {
     pub(super) async fn run(&self, out: &mut dyn Write) -> Result<()> {
         self.client
@@ -79,25 +83,28 @@ impl Publish {
             let _ = interrupt.try_send(CommandError::failed("interrupted"));
         })?;
         let room = Semaphore::new(QUEUED_BYTES);
-        let (queues, mut producers): (Vec<_>, Vec<_>) =
-            shards.map(|shard| Producer::new(client, shard)).unzip();
-        let produce = async |producer: &mut Producer<'_>| {
-            if let Err(fault) = producer.run().await {
-                room.close();
-                // The first cause is the one to report.
-                let _ = stop.try_send(fault.into());
-            }
+        let producers = Vec::from_iter(shards.map(|shard| Producer::new(shard, layout)));
+        let (is_fed, fed_all) = watch::channel(false);
+        let produce = async |producer| {
+            let unstored = produce(client, producer, fed_all.clone()).await.err()?;
+            room.close();
+            // The first cause is the one to report.
+            let _ = stop.try_send(unstored.fault.clone().into());
+            Some(unstored)
         };
         let mut taken = Taken::default();
-        let (fed, _) = join(
-            feed(input, queues, &room, &mut stops, &mut taken),
-            join_all(producers.iter_mut().map(produce)),
-        )
-        .await;
+        let feed = async {
+            let fed = feed(input, &producers, &room, &mut stops, &mut taken).await;
+            is_fed.send_replace(true);
+            fed
+        };
+        let (fed, failures) = join(feed, join_all(producers.iter().map(produce))).await;
         let unread_from = fed.is_err().then_some(taken.last_line + 1);
-        let (mut unknown, mut unpublished) = (Vec::new(), Vec::new());
-        for producer in producers {
-            producer.add_leftovers(&mut unknown, &mut unpublished);
+        let mut unknown = Vec::new();
+        let mut unpublished = Vec::from_iter(producers.iter().flat_map(Producer::take_queued));
+        for unstored in failures.into_iter().flatten() {
+            unknown.extend(unstored.unknown);
+            unpublished.extend(unstored.refused);
         }
         let report = Report {
             records: taken.records,
@@ -183,7 +190,7 @@ struct Taken {
 /// Hands the input to the producers. Fails if it stops before the end.
 async fn feed<'a>(
     mut input: Input,
-    queues: Vec<mpsc::UnboundedSender<Queued<'a>>>,
+    producers: &[Producer<Queued<'a>>],
     room: &'a Semaphore,
     stops: &mut mpsc::Receiver<CommandError>,
     taken: &mut Taken,
@@ -200,19 +207,41 @@ async fn feed<'a>(
             let bytes = batch.payloads.as_wire().len()
                 + key_bytes
                 + size_of_val(&batch.lines[..])
-                + 2 * size_of::<Queued>();
+                + 2 * size_of::<Parcel<Queued>>();
             let permit = room.acquire_many(bytes.min(QUEUED_BYTES) as u32).await.ok();
             taken.records += batch.payloads.len() as u64;
             let last_line = batch.lines.last().map_or(0, |lines| lines.end - 1);
             taken.last_line = taken.last_line.max(last_line);
-            queues[batch.shard as usize]
-                .send((batch, permit))
-                .map_err(CommandError::failed)?;
+            producers[batch.shard as usize].push(Parcel {
+                key: batch.key,
+                payloads: batch.payloads,
+                tag: Queued {
+                    lines: batch.lines,
+                    _room: permit,
+                },
+            });
         }
     }
 }
 
-fn merged(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+/// Publishes what is pushed to `producer`, until the input has ended or the producer fails.
+async fn produce<T>(
+    client: &Client,
+    producer: &Producer<T>,
+    mut fed_all: watch::Receiver<bool>,
+) -> std::result::Result<(), Box<Unstored<T>>> {
+    loop {
+        tokio::select! {
+            biased;
+            () = producer.wait_for_parcel() => {}
+            _ = fed_all.wait_for(|is_fed| *is_fed) => return Ok(()),
+        }
+        Box::pin(producer.flush(client, |_, _| ())).await?;
+    }
+}
+
+fn merged(parcels: Vec<Queued<'_>>) -> Vec<Range<u64>> {
+    let mut ranges = Vec::from_iter(parcels.into_iter().flat_map(|parcel| parcel.lines));
     ranges.sort_unstable_by_key(|it| it.start);
     let mut merged = Vec::new();
     ranges.into_iter().for_each(|it| add_lines(&mut merged, it));

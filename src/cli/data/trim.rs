@@ -6,7 +6,7 @@ use std::io::Write;
 
 use clap::Args;
 use felix_uring_catalog::policy::format_time;
-use felix_uring_client::{Client, request};
+use felix_uring_client::{Client, Dated, Position, PositionOrAge, SECOND_US, request};
 use felix_uring_protocol::wire::client::messages::{
     GroupDeadLetterList, GroupDeadLetters, Trim as TrimRequest, TrimOk,
 };
@@ -15,9 +15,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::client::each;
-use super::clock::{Dated, PositionOrAge, SECOND_US};
 use super::group::{count_redriven, describe, groups_of};
-use super::position::Position;
 use super::target::{Consent, Output, Target};
 use super::{CommandError, Result};
 use crate::manage::listing;
@@ -58,7 +56,7 @@ impl Trim {
         let shards = client.shards(self.target.shard)?;
         let before = self.before.unwrap_or(PositionOrAge::LATEST);
         let before = before.dated(client, shards.start).await?;
-        before.position.check_shards(&shards)?;
+        before.position.check_shards(&shards, "--shard")?;
         let cuts = each(shards, async |shard| {
             let bounds = client.bounds(shard).await?;
             let offset = before.position.locate(client, shard, &bounds).await?;

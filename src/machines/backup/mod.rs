@@ -21,7 +21,7 @@ pub use manifest::{Gap, Manifest, Notes, SavedLog, SavedShard, log_directory, to
 pub use pins::{Pins, UNPINNED};
 pub use rebase::{TimeLimit, rebase_groups};
 pub use renumber::{
-    is_first_offset, is_unused_log, last_of_use, renumber, start_after_deletion, start_of_next_use,
+    is_unused_log, last_of_use, renumber, start_after_deletion, start_of_next_use,
     start_of_restore, start_of_use,
 };
 

@@ -6,7 +6,8 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use felix_uring_catalog::etcd::removal::{MAX_FIRST_OFFSET, OFFSET_STEP, OFFSETS_PER_USE};
+use felix_uring_catalog::etcd::removal::MAX_FIRST_OFFSET;
+use felix_uring_protocol::first_offsets::{OFFSET_STEP, OFFSETS_PER_USE, RESTORE_STEP};
 use felix_uring_protocol::wire::internal::ReplicaLog;
 
 use super::Block;
@@ -14,10 +15,6 @@ use crate::cache::record::{ValueRecord, copied_version, copy_of};
 use crate::group::cursor::Cursor;
 use crate::group::entry::{dead_key, of_dead_key};
 use crate::stream::shifted_copy;
-
-/// Restores begin at multiples of this within their range, by which a reader knows a shard that has lost no records. It
-/// is a prime, so that trims at round numbers miss it.
-const RESTORE_STEP: u64 = 100_003;
 
 /// The last offset that a use of a name may have given out, if it began at `first_offset`.
 pub fn last_of_use(first_offset: u64) -> u64 {
@@ -42,13 +39,6 @@ pub fn start_of_next_use(offset: u64) -> Option<u64> {
 pub fn start_of_restore(highest: u64, now_us: u64) -> Option<u64> {
     let place = now_us % (OFFSETS_PER_USE / 2);
     Some(start_of_next_use(highest)? + place - place % RESTORE_STEP)
-}
-
-/// Whether a name that is created, emptied by hand or restored may begin at `offset`.
-pub fn is_first_offset(offset: u64) -> bool {
-    let is_restore =
-        offset >= OFFSETS_PER_USE && (offset % OFFSETS_PER_USE).is_multiple_of(RESTORE_STEP);
-    offset.is_multiple_of(OFFSET_STEP) || is_restore
 }
 
 /// Whether a log with these offsets has had no record since it was created or deleted. A log that retention has emptied

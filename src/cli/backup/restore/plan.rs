@@ -4,12 +4,10 @@ use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 
-use felix_uring_catalog::etcd::removal::OFFSET_STEP;
 use felix_uring_catalog::etcd::values::{Spec, TenantKeys};
 use felix_uring_catalog::etcd::view::{Versioned, View};
-use felix_uring_machines::backup::{
-    Footprint, SavedShard, is_first_offset, restore_name, start_of_use, totals,
-};
+use felix_uring_machines::backup::{Footprint, SavedShard, restore_name, start_of_use, totals};
+use felix_uring_protocol::first_offsets::{OFFSET_STEP, is_first_offset};
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{ShardKind, TenantId};
 use serde_json::{Value, json};

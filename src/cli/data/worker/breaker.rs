@@ -113,7 +113,7 @@ mod tests {
     use std::ops::Range;
 
     use super::*;
-    use crate::data::print::Record;
+    use felix_uring_client::Record;
 
     const ATTEMPTS: u32 = 5;
 

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use crate::data::print::Record;
+use felix_uring_client::{Claim, Record};
 
 /// The worker claims what its sink takes in about this time.
 const HORIZON: Duration = Duration::from_millis(100);
@@ -17,14 +17,6 @@ const MAX_WAITING_BYTES: usize = 8 << 20;
 const MAX_UNSETTLED: usize = 4096;
 /// Failed records that are remembered for the exit status.
 const MAX_FAILED: usize = 100_000;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Claim {
-    pub shard: u32,
-    pub offset: u64,
-    /// The record's deliveries, this one included.
-    pub attempts: u32,
-}
 
 pub(super) struct Job {
     pub record: Record,

@@ -8,20 +8,15 @@
 
 use std::time::{Duration, Instant};
 
-use felix_uring_client::{Attempt, Connection, Lookup, Outage, encode, request};
-use felix_uring_protocol::wire::client::Message;
-use felix_uring_protocol::wire::client::messages::{
-    GroupInfo, GroupPoll, GroupProbe, GroupRecord, GroupRecords,
-};
+use felix_uring_client::{Attempt, Claimed, Connection, Outage};
 use futures_util::future::join;
 
 use super::Worker;
 use super::claims::Job;
 use super::queue::GroupProgress;
-use crate::data::print::Record;
 
 /// How long the poll of a worker with one shard waits, and so how long a stop can take.
-const POLL_WAIT_MS: u64 = 250;
+const POLL_WAIT: Duration = Duration::from_millis(250);
 /// How long an idle worker waits for work before it looks again. It has then noticed a leader that is cut off.
 const IDLE_WAIT: Duration = Duration::from_secs(10);
 /// The same for a worker that only waits for its retries. The broker does not wake it when they have been discarded.
@@ -88,7 +83,7 @@ impl Worker<'_> {
         if left.is_zero() {
             return Ok(false);
         }
-        let info: GroupInfo = self.client.call(shard, &self.describe(shard)).await?;
+        let info = self.member.describe(shard).await?;
         if info.owed > 0 {
             let wait = self.wait_for_work(shard, left.min(RETRY_WAIT));
             join(self.pause(SHORTEST_PAUSE), wait).await;
@@ -100,18 +95,9 @@ impl Worker<'_> {
         tokio::time::sleep(at_least.max(PAUSE_PER_SHARD * self.shard_count)).await;
     }
 
-    /// Returns when the shard may have work, or after `longest`. Whatever goes wrong, the next look finds out.
     async fn wait_for_work(&self, shard: u32, longest: Duration) {
-        let mut poll = self.poll_request(shard, 0);
-        poll.wait_ms = longest.as_millis() as u64;
-        poll.request_id = shard.into();
-        let wait = async |broker: &Connection, _: &Outage| {
-            let _ = broker.wait_for_group(poll.request_id, encode(&poll)?).await;
-            Ok(())
-        };
         if self.shard_count <= MAX_WAITING_SHARDS {
-            let patience = longest + IDLE_WAIT;
-            let _ = tokio::time::timeout(patience, self.client.at_leader(shard, wait)).await;
+            self.member.wait_for_work(shard, longest).await;
         }
     }
 
@@ -129,11 +115,10 @@ impl Worker<'_> {
     ) -> Attempt<()> {
         let client = self.client;
         // This comes first also so that a shard that is not served takes no room from the others.
-        let describe = self.describe(shard);
-        let info: GroupInfo = client.in_time(broker.call(encode(&describe)?)).await?;
+        let info = self.member.describe_at(broker, shard).await?;
         if end.is_none() && info.tail == 0 {
             // A poll for no records makes the shard list the group, and tell it of later trims.
-            self.poll(broker, shard, 0).await?;
+            self.member.poll(broker, shard, 0, Duration::ZERO).await?;
         }
         let end = *end.get_or_insert(info.tail);
         let mut has_more = info.owed > 0 || info.committed.unwrap_or(0) < info.tail;
@@ -184,86 +169,27 @@ impl Worker<'_> {
     ) -> Attempt<Fetched> {
         if let Some(retries_at) = self.shared.with(|claims| claims.retries_at) {
             let may_retry = Instant::now() >= retries_at;
-            let jobs = self.probe(broker, shard, may_retry).await?;
+            let jobs = jobs_of(self.member.probe(broker, shard, may_retry).await?);
             if !jobs.is_empty() || !may_retry {
                 return Ok(Fetched::Probed(jobs));
             }
         }
-        self.poll(broker, shard, room).await.map(Fetched::Polled)
-    }
-
-    async fn probe(&self, broker: &Connection, shard: u32, may_retry: bool) -> Attempt<Vec<Job>> {
-        let probe = GroupProbe::in_place_of(self.poll_request(shard, 1), may_retry);
-        self.claim(broker, shard, &probe).await
-    }
-
-    fn poll_request(&self, shard: u32, room: usize) -> GroupPoll {
-        request!(
-            self.client,
-            GroupPoll {
-                stream,
-                shard,
-                group: self.group.to_owned(),
-                max_records: room as u32,
-                wait_ms: if self.waits_in_polls() && room > 0 {
-                    POLL_WAIT_MS
-                } else {
-                    0
-                },
-                request_id: 0,
-                consumer: None,
-                reclaim: false,
-                visibility_ms: self.claim_time.as_millis() as u64,
-            }
-        )
-    }
-
-    async fn poll(&self, broker: &Connection, shard: u32, room: usize) -> Attempt<Vec<Job>> {
-        let poll = self.poll_request(shard, room);
-        self.claim(broker, shard, &poll).await
-    }
-
-    async fn claim(
-        &self,
-        broker: &Connection,
-        shard: u32,
-        request: &impl Message,
-    ) -> Attempt<Vec<Job>> {
-        let answer: GroupRecords = self.client.in_time(broker.call(encode(request)?)).await?;
-        let claimed_at = Instant::now();
-        // Trimmed offsets lie below all others, so only the first gap can have any.
-        if let Some(record) = answer
-            .records
-            .iter()
-            .find(|record| record.skipped_before > 0)
-        {
-            self.report_gap(broker, shard, record).await;
-        }
-        let job = |claimed: GroupRecord| Job {
-            record: Record {
-                shard,
-                offset: claimed.offset,
-                time_us: claimed.timestamp_micros.unwrap_or(0),
-                payload: claimed.payload.0,
-            },
-            attempts: claimed.attempts,
-            claimed_at,
+        let wait = if self.waits_in_polls() {
+            POLL_WAIT
+        } else {
+            Duration::ZERO
         };
-        Ok(answer.records.into_iter().map(job).collect())
+        let claimed = self.member.poll(broker, shard, room as u32, wait).await?;
+        Ok(Fetched::Polled(jobs_of(claimed)))
     }
+}
 
-    /// Warns of the offsets that the group has skipped before `record`, unless they never held an event.
-    async fn report_gap(&self, broker: &Connection, shard: u32, record: &GroupRecord) {
-        let first = record.offset.saturating_sub(record.skipped_before);
-        let verb = match self.client.look_up(broker, shard, first).await {
-            Ok(Lookup::NoEvent) => return,
-            Ok(Lookup::Trimmed) => "were",
-            Ok(Lookup::Event(_) | Lookup::BeyondEnd) | Err(_) => "may have been",
-        };
-        tracing::warn!(
-            "shard {shard}: up to {} records before offset {} {verb} trimmed before the group finished them",
-            record.skipped_before,
-            record.offset
-        );
-    }
+fn jobs_of(claimed: Vec<Claimed>) -> Vec<Job> {
+    let claimed_at = Instant::now();
+    let job = |Claimed { record, attempts }| Job {
+        record,
+        attempts,
+        claimed_at,
+    };
+    claimed.into_iter().map(job).collect()
 }

@@ -23,7 +23,7 @@ mod watchdog;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use felix_uring_client::{Attempt, Client};
+use felix_uring_client::{Client, Member};
 use futures_util::future::join4;
 use futures_util::{StreamExt, stream};
 
@@ -31,7 +31,6 @@ use super::consume::Consume;
 use super::print::Format;
 use super::{CommandError, Result, signals};
 use claims::{Claims, Outcome};
-pub(super) use queue::ask_defaults;
 use shared::Shared;
 use sink::Sink;
 
@@ -43,11 +42,9 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 struct Worker<'a> {
     client: &'a Client,
-    group: &'a str,
+    member: Member<'a>,
     follows: bool,
     shard_count: u32,
-    /// How long a claim lasts, from a poll or from an extension.
-    claim_time: Duration,
     shared: &'a Shared,
 }
 
@@ -57,12 +54,15 @@ pub(super) async fn run(args: &Consume, client: &Client, group: &str) -> Result<
     let sink = Arc::new(Sink::of(args, format)?);
     let claims = Claims::new(sink.max_window(), args.count.unwrap_or(u64::MAX));
     let shared = Arc::new(Shared::new(claims, shards.clone()));
+    let mut member = Member::new(client, group);
+    // The stream's or the broker's default, so that the operator decides how soon a dead worker's records come again.
+    let visibility_ms = member.defaults(shards.start).await?.visibility_ms;
+    member.claim_time = Duration::from_millis(visibility_ms).max(SHORTEST_CLAIM);
     let worker = Worker {
         client,
-        group,
+        member,
         follows: args.follow,
         shard_count: shards.end - shards.start,
-        claim_time: claim_time(client, group, shards.start).await?,
         shared: &shared,
     };
     start_threads(Arc::clone(&sink), Arc::clone(&shared))?;
@@ -81,12 +81,6 @@ pub(super) async fn run(args: &Consume, client: &Client, group: &str) -> Result<
         () = shared.wait_until_over() => {}
     }
     worker.exit().await
-}
-
-/// The stream's or the broker's default, so that the operator decides how soon a dead worker's records come again.
-async fn claim_time(client: &Client, group: &str, shard: u32) -> Attempt<Duration> {
-    let defaults = queue::ask_defaults(client, group, shard).await?;
-    Ok(Duration::from_millis(defaults.visibility_ms).max(SHORTEST_CLAIM))
 }
 
 fn start_threads(sink: Arc<Sink>, shared: Arc<Shared>) -> Result<()> {
@@ -122,7 +116,7 @@ impl Worker<'_> {
     /// Notices a reader that has stalled or gone.
     async fn watch_reader(&self) {
         let shared = self.shared;
-        let patience = PATIENCE.min(self.claim_time / 4);
+        let patience = PATIENCE.min(self.member.claim_time / 4);
         loop {
             tokio::time::sleep(TICK).await;
             shared.with(|claims| claims.on_tick(Instant::now(), patience));

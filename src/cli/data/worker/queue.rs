@@ -3,10 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use felix_uring_client::{Attempt, Client, request};
-use felix_uring_protocol::wire::client::messages::{
-    GroupDefaults, GroupDefaultsView, GroupDescribe, GroupInfo,
-};
+use felix_uring_client::Attempt;
+use felix_uring_protocol::wire::client::messages::{GroupDefaultsView, GroupInfo};
 
 use super::Worker;
 use super::claims::{Finished, Outcome, Retry};
@@ -37,22 +35,6 @@ impl GroupProgress {
     }
 }
 
-/// The settings of the group.
-pub(in crate::data) async fn ask_defaults(
-    client: &Client,
-    group: &str,
-    shard: u32,
-) -> Attempt<GroupDefaultsView> {
-    let name = &client.name;
-    let query = GroupDefaults {
-        namespace: name.namespace.to_string(),
-        stream: name.name.to_string(),
-        group: group.to_owned(),
-        request_id: 0,
-    };
-    client.call(shard, &query).await
-}
-
 /// The worker's own delay gives way to the stream's, unless it is longer and meant to outlast an outage.
 fn adjusted(own: Retry, attempts: u32, defaults: &GroupDefaultsView) -> Retry {
     if defaults.max_attempts.is_some_and(|most| attempts >= most) {
@@ -73,7 +55,7 @@ impl Worker<'_> {
     pub(super) async fn adjust_retries(&self, shard: u32, batch: &mut [Finished]) -> Attempt<()> {
         for Finished { claim, outcome } in batch {
             if let Outcome::Failed(retry) = outcome {
-                let defaults = ask_defaults(self.client, self.group, shard).await?;
+                let defaults = self.member.defaults(shard).await?;
                 *retry = adjusted(*retry, claim.attempts, &defaults);
             }
         }
@@ -88,23 +70,11 @@ impl Worker<'_> {
         end: u64,
         progress: &mut GroupProgress,
     ) -> Attempt<bool> {
-        if !ask_defaults(self.client, self.group, shard).await?.ordered {
+        if !self.member.defaults(shard).await?.ordered {
             return Ok(false);
         }
-        let info: GroupInfo = self.client.call(shard, &self.describe(shard)).await?;
+        let info = self.member.describe(shard).await?;
         Ok(progress.is_unfinished(Instant::now(), &info, end))
-    }
-
-    pub(super) fn describe(&self, shard: u32) -> GroupDescribe {
-        request!(
-            self.client,
-            GroupDescribe {
-                stream,
-                shard,
-                group: self.group.to_owned(),
-                request_id: 0
-            }
-        )
     }
 }
 

@@ -10,9 +10,10 @@ use super::exec::{Ending, Exec, could_not_start, was_interrupted};
 use super::output::{Output, has_lost_reader, is_closed};
 use super::shared::Shared;
 use crate::data::consume::Consume;
-use crate::data::print::{Format, Record};
+use crate::data::print::Format;
 use crate::data::{CommandError, Result};
 use crate::exit::output_error;
+use felix_uring_client::Record;
 
 /// Two polls of the most that a broker delivers at once.
 const PRINT_WINDOW: usize = 2000;

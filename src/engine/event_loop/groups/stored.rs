@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use felix_uring_catalog::etcd::removal::OFFSET_STEP;
 use felix_uring_machines::cache::CacheLog;
 use felix_uring_machines::group::entry::KnownEnds;
 use felix_uring_machines::group::stored::{GroupLogs, StoredGroup};
+use felix_uring_protocol::first_offsets::OFFSET_STEP;
 use felix_uring_protocol::ids::{ShardId, ShardKind};
 use storage_uring::{LogKind, LogRef};
 

@@ -2,18 +2,19 @@
 
 use std::fmt;
 
-use felix_uring_client::{Attempt, Client, request};
 use felix_uring_protocol::wire::client::messages::{StreamShards, StreamShardsView};
-use felix_uring_protocol::wire::routing::Routing;
+use felix_uring_protocol::wire::routing::{Routing, shard_for_key};
+
+use crate::{Attempt, Client, request};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Layout {
+pub struct Layout {
     pub shards: u32,
     pub routing: Routing,
 }
 
 impl Layout {
-    pub(super) async fn of(client: &Client) -> Attempt<Self> {
+    pub async fn of(client: &Client) -> Attempt<Self> {
         let request = request!(
             client,
             StreamShards {
@@ -28,8 +29,12 @@ impl Layout {
         })
     }
 
+    pub fn shard_of(self, key: Option<&[u8]>) -> u32 {
+        shard_for_key(key, self.shards, self.routing)
+    }
+
     /// Whether every key of a shard of `source` belongs to that shard's number here, modulo the number of shards.
-    pub(super) fn keeps_keys_of(self, source: Self) -> bool {
+    pub fn keeps_keys_of(self, source: Self) -> bool {
         let both_are_modulo = self.routing == Routing::Modulo && source.routing == Routing::Modulo;
         self == source
             || self.shards == 1
@@ -50,8 +55,6 @@ impl fmt::Display for Layout {
 
 #[cfg(test)]
 mod tests {
-    use felix_uring_protocol::wire::routing::shard_for_key;
-
     use super::*;
 
     #[test]
@@ -62,9 +65,7 @@ mod tests {
             };
             (1..=12).flat_map(of_width)
         };
-        let shard_in = |layout: Layout, key: u32| {
-            shard_for_key(Some(&key.to_be_bytes()), layout.shards, layout.routing)
-        };
+        let shard_in = |layout: Layout, key: u32| layout.shard_of(Some(&key.to_be_bytes()));
         for source in layouts() {
             for target in layouts() {
                 let stays = |key| shard_in(source, key) % target.shards == shard_in(target, key);

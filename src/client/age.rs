@@ -2,24 +2,22 @@
 
 use std::str::FromStr;
 
-use felix_uring_client::Client;
 use felix_uring_protocol::units::seconds_with_unit;
 use felix_uring_protocol::wire::client::messages::{ClockReading, ClockRequest};
 
-use super::Result;
-use super::position::Position;
+use crate::{Attempt, Client, Position};
 
-pub(super) const SECOND_US: u64 = 1_000_000;
+pub const SECOND_US: u64 = 1_000_000;
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct PositionOrAge {
+pub struct PositionOrAge {
     /// By this host's clock.
     position: Position,
     age_s: Option<u64>,
 }
 
 /// A position by the brokers' clock.
-pub(super) struct Dated {
+pub struct Dated {
     pub position: Position,
     /// The brokers' time, if the position is a time.
     pub now_us: Option<u64>,
@@ -28,7 +26,7 @@ pub(super) struct Dated {
 impl FromStr for PositionOrAge {
     type Err = <Position as FromStr>::Err;
 
-    fn from_str(text: &str) -> std::result::Result<Self, Self::Err> {
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         Ok(Self {
             position: text.parse()?,
             age_s: seconds_with_unit(text),
@@ -37,13 +35,13 @@ impl FromStr for PositionOrAge {
 }
 
 impl PositionOrAge {
-    pub(super) const LATEST: Self = Self {
+    pub const LATEST: Self = Self {
         position: Position::Latest,
         age_s: None,
     };
 
     /// Asks the leader of `shard` for the time, if that is needed.
-    pub(super) async fn dated(self, client: &Client, shard: u32) -> Result<Dated> {
+    pub async fn dated(self, client: &Client, shard: u32) -> Attempt<Dated> {
         let now_us = match self.position {
             Position::Time(_) => Some(brokers_time_us(client, shard).await?),
             _ => None,
@@ -58,7 +56,7 @@ impl PositionOrAge {
     }
 }
 
-async fn brokers_time_us(client: &Client, shard: u32) -> Result<u64> {
+async fn brokers_time_us(client: &Client, shard: u32) -> Attempt<u64> {
     let request = ClockRequest { request_id: 0 };
     let reading: ClockReading = client.call(shard, &request).await?;
     Ok(reading.now_micros)

@@ -1,24 +1,16 @@
-//! `consume` without a group: prints from subscriptions or single pages, and fails if records that it was asked for are deleted.
+//! Reads shards from subscriptions or single pages, and fails if records that it was asked for are deleted.
 
 use std::cell::RefCell;
-use std::io::Write;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use felix_uring_client::{Attempt, Client, Connection, Fault, Lookup, Outage};
 use felix_uring_protocol::wire::client::messages::{StartAt, StreamRecord, StreamRecords};
 use felix_uring_protocol::wire::client::{EventBatch, ToClient};
 use futures_util::future::join_all;
 use futures_util::{TryStreamExt, stream};
 
-use super::client::each;
-use super::clock::Dated;
-use super::consume::Consume;
-use super::position::{Position, deleted_offsets};
-use super::print::{Format, Record};
-use super::{CommandError, Exit, Result};
-use crate::exit::output_error;
-use crate::since_epoch;
+use crate::position::{deleted_offsets, now_us};
+use crate::{Attempt, Client, Connection, Fault, Lookup, Outage, Position, Record};
 
 /// After so long without an event, the leader is asked whether the remaining offsets hold any. It doubles each time.
 const FIRST_SILENCE: Duration = Duration::from_millis(20);
@@ -30,17 +22,32 @@ const READ_AHEAD_RECORDS: u64 = 1000;
 
 /// What is left to read of one shard.
 #[derive(Clone)]
-struct Cursor {
+pub struct Cursor {
     shard: u32,
     offsets: Range<u64>,
-    /// Where the shard ended when the command began.
+    /// Where the shard ended when the reader began.
     stored_end: u64,
     previous: Option<Previous>,
-    /// Nothing is read yet, and the command asks only for what the shard still has.
+    /// Nothing is read yet, and the reader asks only for what the shard still has.
     may_start_later: bool,
-    /// A `--from` and an `--until` that are still to come, so that their offsets are not known.
+    /// A start and an end that are still to come, so that their offsets are not known.
     from_us: Option<u64>,
     until_us: Option<u64>,
+}
+
+impl Cursor {
+    /// No record below this offset is delivered.
+    pub fn offset(&self) -> u64 {
+        self.offsets.start
+    }
+}
+
+/// Where a reader begins in a shard.
+#[derive(Debug, Clone, Copy)]
+pub enum Start {
+    At(Position),
+    /// So many records before the end.
+    Last(u64),
 }
 
 /// The last event before a cursor. A leader that lacks it has lost the end of the log, and reuses those offsets.
@@ -57,131 +64,97 @@ enum Ending {
     Diverged,
 }
 
-struct Printer<'a> {
-    out: &'a mut dyn Write,
-    format: Format,
-    text: Vec<u8>,
-    /// What remains of `--count`.
-    left: u64,
-}
+/// Takes records, those of each shard in order. An error ends the read.
+pub type Sink<'a> = &'a mut dyn FnMut(&mut dyn Iterator<Item = Record>) -> Attempt<()>;
 
-impl Printer<'_> {
-    /// After the last record of `--count`, ends the command as quietly as a closed pipe does.
-    fn print(&mut self, records: impl Iterator<Item = Record>) -> Result<()> {
-        self.text.clear();
-        for record in records.take(self.left as usize) {
-            self.format
-                .write_line(&mut self.text, &record)
-                .map_err(output_error)?;
-            self.left -= 1;
-        }
-        self.out.write_all(&self.text).map_err(output_error)?;
-        self.out.flush().map_err(output_error)?;
-        if self.left == 0 {
-            return Err(CommandError::new(Exit::Done, ""));
-        }
-        Ok(())
-    }
-}
-
-struct Reader<'a> {
-    args: &'a Consume,
+pub struct Reader<'a> {
     client: &'a Client,
-    from: Position,
-    until: Option<Position>,
+    pub until: Option<Position>,
+    /// Whether to wait for new records at the end of a shard.
+    pub follows: bool,
     /// The brokers' time at `began`. They date the records, and this host's clock may differ.
     began_us: u64,
     began: Instant,
-    printer: RefCell<Printer<'a>>,
+    sink: RefCell<Sink<'a>>,
 }
 
-pub(super) async fn run(args: &Consume, client: &Client, out: &mut dyn Write) -> Result<()> {
-    let shards = client.shards(args.shard)?;
-    let Dated {
-        position: from,
-        mut now_us,
-    } = args.from.dated(client, shards.start).await?;
-    let mut until = None;
-    if let Some(given) = args.until {
-        let dated = given.dated(client, shards.start).await?;
-        until = Some(dated.position);
-        now_us = dated.now_us.or(now_us);
+impl<'a> Reader<'a> {
+    /// `brokers_time_us` is needed if a position is a time.
+    pub fn new(client: &'a Client, brokers_time_us: Option<u64>, sink: Sink<'a>) -> Self {
+        Self {
+            client,
+            until: None,
+            follows: false,
+            began_us: brokers_time_us.unwrap_or_else(now_us),
+            began: Instant::now(),
+            sink: RefCell::new(sink),
+        }
     }
-    for position in until.iter().chain([&from]) {
-        position.check_shards(&shards)?;
-    }
-    let printer = RefCell::new(Printer {
-        out,
-        format: Format::of(client, args.json).await?,
-        text: Vec::new(),
-        left: args.count.unwrap_or(u64::MAX),
-    });
-    let reader = Reader {
-        args,
-        client,
-        from,
-        until,
-        began_us: now_us.unwrap_or_else(|| since_epoch().as_micros() as u64),
-        began: Instant::now(),
-        printer,
-    };
-    let cursors = each(shards, async |shard| reader.cursor(shard).await).await?;
-    if !args.follow {
-        return reader.read_in_order(cursors).await;
-    }
-    stream::iter(cursors.into_iter().map(Ok))
-        .try_for_each_concurrent(None, |cursor| reader.read(cursor))
-        .await
-}
 
-impl Reader<'_> {
+    /// Reads up to the cursors' ends: all shards at once if it follows them, and otherwise one after another.
+    pub async fn run(&self, cursors: Vec<Cursor>) -> Attempt<()> {
+        if !self.follows {
+            return self.read_in_order(cursors).await;
+        }
+        stream::iter(cursors.into_iter().map(Ok))
+            .try_for_each_concurrent(None, |cursor| self.read(cursor))
+            .await
+    }
+
     fn now_us(&self) -> u64 {
         self.began_us + self.began.elapsed().as_micros() as u64
     }
 
-    async fn cursor(&self, shard: u32) -> Result<Cursor> {
+    pub async fn cursor(&self, shard: u32, from: Start) -> Attempt<Cursor> {
         let Self {
-            args,
             client,
+            follows,
             began_us,
             ..
         } = *self;
         let bounds = client.bounds(shard).await?;
         let (end, until_us) = match self.until {
             None => (u64::MAX, None),
-            Some(Position::Time(at_us)) if args.follow && at_us > began_us => {
-                (u64::MAX, Some(at_us))
-            }
+            Some(Position::Time(at_us)) if follows && at_us > began_us => (u64::MAX, Some(at_us)),
             Some(until) => (until.resolve(client, shard, &bounds).await?, None),
         };
         let stored_end = end.min(bounds.end);
-        let start = match args.last {
-            Some(count) => {
+        let start = match from {
+            Start::Last(count) => {
                 client
                     .start_of_last(shard, bounds.start..stored_end, count)
                     .await?
             }
-            None => self.from.replay_from(client, shard, &bounds).await?,
+            Start::At(position) => position.replay_from(client, shard, &bounds).await?,
         };
-        let offsets = start..if args.follow { end } else { stored_end };
-        let from_us = match self.from {
-            Position::Time(at_us) if at_us > began_us => Some(at_us),
-            _ => None,
-        };
-        Ok(Cursor {
+        let offsets = start..if follows { end } else { stored_end };
+        let mut cursor = Cursor {
             shard,
             offsets,
             stored_end: bounds.end,
             previous: self.previous(shard, bounds.start..start).await?,
-            may_start_later: self.from == Position::Earliest,
-            from_us,
+            may_start_later: matches!(from, Start::At(Position::Earliest) | Start::Last(_)),
+            from_us: None,
             until_us,
-        })
+        };
+        if let Start::At(position) = from {
+            self.skip_until(&mut cursor, position);
+        }
+        Ok(cursor)
+    }
+
+    /// If `from` is a time that is still to come, the cursor leaves out the records before it.
+    pub fn skip_until(&self, cursor: &mut Cursor, from: Position) {
+        if let Position::Time(at_us) = from
+            && at_us > self.began_us
+        {
+            cursor.from_us = Some(at_us);
+        }
     }
 
     /// The last event among `offsets`, for a follower that has yet to receive one.
     async fn previous(&self, shard: u32, offsets: Range<u64>) -> Attempt<Option<Previous>> {
-        if !self.args.follow {
+        if !self.follows {
             return Ok(None);
         }
         for offset in offsets.rev() {
@@ -198,9 +171,9 @@ impl Reader<'_> {
         Ok(None)
     }
 
-    /// Prints one shard after another, so that the same records always give the same output. A subscription for each
+    /// Reads one shard after another, so that the same records always give the same output. A subscription for each
     /// would cost a round trip for each, so shards that fit a page are read ahead.
-    async fn read_in_order(&self, mut cursors: Vec<Cursor>) -> Result<()> {
+    async fn read_in_order(&self, mut cursors: Vec<Cursor>) -> Attempt<()> {
         cursors.retain(|cursor| !cursor.offsets.is_empty());
         // Pages that did not hold their shard, less those that did. With large records, every page is read in vain.
         let mut net_misses = 0;
@@ -218,7 +191,7 @@ impl Reader<'_> {
                 match page.transpose()? {
                     Some(Some(records)) => {
                         net_misses -= 1;
-                        self.print_page(cursor.shard, records)?;
+                        self.deliver_page(cursor.shard, records)?;
                     }
                     tried => {
                         net_misses += i64::from(tried.is_some());
@@ -230,18 +203,20 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn print_page(&self, shard: u32, records: Vec<StreamRecord>) -> Result<()> {
-        let records = records.into_iter().map(|record| Record {
-            shard,
-            offset: record.offset,
-            time_us: record.timestamp_micros,
-            payload: record.payload.0,
-        });
-        self.client
-            .blocking(|| self.printer.borrow_mut().print(records))
+    fn deliver_page(&self, shard: u32, records: Vec<StreamRecord>) -> Attempt<()> {
+        self.deliver(
+            records
+                .into_iter()
+                .map(|record| Record::stored(shard, record)),
+        )
     }
 
-    async fn read(&self, mut cursor: Cursor) -> Result<()> {
+    fn deliver(&self, mut records: impl Iterator<Item = Record>) -> Attempt<()> {
+        self.client
+            .blocking(|| self.sink.borrow_mut()(&mut records))
+    }
+
+    async fn read(&self, mut cursor: Cursor) -> Attempt<()> {
         let shard = cursor.shard;
         while !cursor.offsets.is_empty() {
             let subscribe = async |broker: &Connection, outage: &Outage| {
@@ -250,7 +225,7 @@ impl Reader<'_> {
             match self.client.at_leader(shard, subscribe).await {
                 Ok(Ending::Complete) => break,
                 Err(Fault::OutOfRange(range)) if range.available > range.requested => {
-                    // Records that were published after the command began are owed to it.
+                    // Records that were published after the reader began are owed to it.
                     let skips_new = cursor.offsets.end.min(range.available) > cursor.stored_end;
                     if !cursor.may_start_later || skips_new {
                         let deleted = range.requested..range.available;
@@ -262,14 +237,14 @@ impl Reader<'_> {
                 Ok(Ending::Diverged) | Err(Fault::OutOfRange(_)) => {
                     self.rewind(&mut cursor).await?
                 }
-                Err(fault) => return Err(fault.into()),
+                Err(fault) => return Err(fault),
             }
         }
         Ok(())
     }
 
     /// Goes back to the first record that was appended after the last one seen. That compares two leaders' clocks.
-    async fn rewind(&self, cursor: &mut Cursor) -> Result<()> {
+    async fn rewind(&self, cursor: &mut Cursor) -> Attempt<()> {
         let shard = cursor.shard;
         let bounds = self.client.bounds(shard).await?;
         let newer = match cursor.previous {
@@ -323,7 +298,7 @@ impl Reader<'_> {
                 return Err(Fault::of(frame));
             };
             outage.end();
-            self.print(cursor, batch)?;
+            self.deliver_batch(cursor, batch)?;
             // With a slow reader the next batch is always there, and would keep the other shards waiting.
             tokio::task::yield_now().await;
         }
@@ -369,12 +344,12 @@ impl Reader<'_> {
         }
     }
 
-    fn print(&self, cursor: &mut Cursor, batch: EventBatch) -> Result<()> {
+    fn deliver_batch(&self, cursor: &mut Cursor, batch: EventBatch) -> Attempt<()> {
         let shard = cursor.shard;
         let first = batch.base_offset.unwrap_or(cursor.offsets.start);
         let times = batch
             .times_us
-            .ok_or_else(|| CommandError::failed("the broker sends no times; upgrade it"))?;
+            .ok_or_else(|| Fault::failed("the broker sends no times; upgrade it"))?;
         let first_late = |until_us| times.iter().position(|time_us| *time_us >= until_us);
         if let Some(late) = cursor.until_us.and_then(first_late) {
             cursor.offsets.end = first + late as u64;
@@ -395,7 +370,6 @@ impl Reader<'_> {
                 payload,
             })
             .skip_while(|record| Some(record.time_us) < cursor.from_us);
-        self.client
-            .blocking(|| self.printer.borrow_mut().print(records))
+        self.deliver(records)
     }
 }

@@ -1,0 +1,119 @@
+//! The QUIC connections to brokers.
+//!
+//! A broker authenticates each QUIC stream by itself, and a stream never passes from one login to another. So clients
+//! with different tokens can share a pool without sharing any right.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use felix_uring_protocol::wire::client::{ErrorCode, Refusal};
+use futures_util::FutureExt;
+use futures_util::future::{LocalBoxFuture, Shared, join_all};
+
+use crate::link::Link;
+use crate::{Attempt, Dialler, Fault};
+
+/// The streams on each connection of a shared pool. A broker allows at least 128, but renews that limit only in steps.
+const STREAMS_PER_LINK: usize = 96;
+/// The connections of a shared pool to one broker.
+const MAX_LINKS: usize = 256;
+
+/// A handshake goes on while nobody waits for it, and all who need it share it.
+type Dial = Shared<LocalBoxFuture<'static, Attempt<Rc<Link>>>>;
+
+/// Room for one QUIC stream on a connection, which may still be in its handshake.
+#[derive(Clone)]
+pub(crate) struct Slot(Rc<Dial>);
+
+impl Slot {
+    pub(crate) async fn link(&self) -> Attempt<Rc<Link>> {
+        Dial::clone(&self.0).await
+    }
+
+    /// The outcome of the handshake, once there is one.
+    fn outcome(&self) -> Option<Attempt<Rc<Link>>> {
+        Dial::clone(&self.0).now_or_never()
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        let outcome = self.outcome();
+        outcome.is_some_and(|link| !link.is_ok_and(|link| link.is_open()))
+    }
+
+    /// The slots of this connection that are held outside the pool.
+    fn taken(&self) -> usize {
+        Rc::strong_count(&self.0) - 1
+    }
+}
+
+pub struct Pool {
+    dialler: Dialler,
+    streams_per_link: usize,
+    links: RefCell<BTreeMap<Rc<str>, Vec<Slot>>>,
+}
+
+impl Pool {
+    /// One connection to each broker, for one client. Only such a pool can carry subscriptions.
+    pub fn exclusive(dialler: Dialler) -> Rc<Self> {
+        Self::new(dialler, usize::MAX)
+    }
+
+    /// As many connections as the streams of many clients need.
+    pub fn shared(dialler: Dialler) -> Rc<Self> {
+        Self::new(dialler, STREAMS_PER_LINK)
+    }
+
+    fn new(dialler: Dialler, streams_per_link: usize) -> Rc<Self> {
+        Rc::new(Self {
+            dialler,
+            streams_per_link,
+            links: RefCell::default(),
+        })
+    }
+
+    /// Dials the broker if none of its connections has room.
+    pub(crate) fn slot(&self, addr: &Rc<str>) -> Attempt<Slot> {
+        let mut links = self.links.borrow_mut();
+        let links = links.entry(Rc::clone(addr)).or_default();
+        while let Some(at) = links
+            .iter()
+            .position(|link| link.taken() < self.streams_per_link)
+        {
+            if !links[at].has_ended() {
+                return Ok(links[at].clone());
+            }
+            links.remove(at);
+        }
+        links.retain(|link| !link.has_ended());
+        if links.len() >= MAX_LINKS {
+            let why = format!(
+                "all {MAX_LINKS} connections to {addr} carry {STREAMS_PER_LINK} requests; send fewer at once"
+            );
+            return Err(Fault::Refused(Refusal::new(ErrorCode::Overloaded, why)));
+        }
+        let dialler = self.dialler.clone();
+        let addr = Rc::clone(addr);
+        let dial = async move { dialler.dial(&addr).await.map(Rc::new) };
+        let slot = Slot(Rc::new(dial.boxed_local().shared()));
+        links.push(slot.clone());
+        Ok(slot)
+    }
+
+    /// Closes the connections without a stream, except one to each broker. Returns how many are left.
+    pub fn close_unused(&self) -> usize {
+        let mut links = self.links.borrow_mut();
+        for links in links.values_mut() {
+            links.retain(|link| !link.has_ended());
+            links.dedup_by(|later, _| later.taken() == 0);
+        }
+        links.retain(|_, links| !links.is_empty());
+        links.values().map(Vec::len).sum()
+    }
+
+    pub(crate) async fn close(&self) {
+        let slots = self.links.take().into_values().flatten();
+        let links = Vec::from_iter(slots.filter_map(|slot| slot.outcome()?.ok()));
+        join_all(links.iter().map(|link| link.close())).await;
+    }
+}
