@@ -280,7 +280,7 @@ test_unit() {
         return 0
     }
     # The programs and the user need not exist where this runs.
-    for unit in felix-uring.service felix-uring-tune.service; do
+    for unit in felix-uring.service felix-uring-gateway.service felix-uring-tune.service; do
         sed -e 's|/usr/local/[^ ]*|/bin/true|' -e '/^User=/d; /^Group=/d' "$here/$unit" >"$work/$unit"
         systemd-analyze verify --man=no "$work/$unit" >"$work/out" 2>&1 || fail "$unit: $(cat "$work/out")"
         [ ! -s "$work/out" ] || fail "$unit: $(cat "$work/out")"

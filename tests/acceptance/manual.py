@@ -257,7 +257,8 @@ def first_publish(terminal, commands, program):
     cluster = start(commands.replace("/tmp/felix", directory))
     while "Ctrl-C" not in next(cluster.stdout):
         pass
-    assert terminal.run(program.replace("/tmp/felix", directory)) == FIRST_PUBLISH
+    printed = terminal.run(program.replace("/tmp/felix", directory))
+    assert printed == FIRST_PUBLISH.replace("hello\n", '{"shard":0,"offset":1}\nhello\nworld\n'), printed
     interrupt(cluster)
 
 

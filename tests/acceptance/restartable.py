@@ -17,6 +17,8 @@ import felix
 ROOT = Path(__file__).resolve().parents[2]
 SCOPE = ("t1", "default")
 PATIENCE_S = 120
+# These keep a busy host from causing a failover.
+PATIENT_FLAGS = "--suspect-after-ms 10000 --catalog-lease-s 30 --disk-stall-ms 60000"
 # Below the ephemeral ports, so that no client takes the port of a broker that is restarting.
 CLIENT_PORT, INTERNAL_PORT, ADMIN_PORT, ETCD_PORT, ETCD_PEER_PORT = range(15000, 15005)
 
@@ -50,9 +52,7 @@ class Broker:
         serve = f"""serve --node-id {self.node} --data-dir {self.node} --spin-us 0
             --client-listen {self.client} --internal-listen {self.ip}:{INTERNAL_PORT} --admin-listen {self.admin}
             --client-cert {pki}/client-cert.pem --client-key {pki}/client-key.pem
-            --segment-bytes 12MiB --prewritten-segments 1 --reserve-bytes 64MiB
-            --suspect-after-ms 10000 --catalog-lease-s 30 --disk-stall-ms 60000"""
-        # The last three flags keep a busy host from causing a failover.
+            --segment-bytes 12MiB --prewritten-segments 1 --reserve-bytes 64MiB"""
         flags = *serve.split(), *self.peer_flags(), *self.cluster.flags
         self.process = self.cluster.spawn(self.node, self.cluster.program, *flags)
 
@@ -159,10 +159,10 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def cluster_of(count, programs, flags=""):
+def cluster_of(count, programs, flags="", is_patient=True):
     # Not /tmp, which may be in memory.
     with tempfile.TemporaryDirectory(dir="/var/tmp") as work:
-        cluster = Cluster(programs, work, flags)
+        cluster = Cluster(programs, work, f"{PATIENT_FLAGS} {flags}" if is_patient else flags)
         try:
             cluster.up(count)
             yield cluster

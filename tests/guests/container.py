@@ -166,6 +166,7 @@ def wait_until_healthy(page: Page, container: str) -> None:
 def test_cluster(page: Page) -> None:
     assert page.run(page.blocks["Three brokers and a first publish"]).endswith("\nhello\n")
     page.run("podman run --rm --network host localhost/felix-uring status --ready 172.29.50.11:5002")
+    wait_until_healthy(page, "felix_gateway_1")
     page.compose(page.blocks["A failover"])
 
     # The page's broker may lead nothing that is written, so the stream's leader is killed too.

@@ -1,4 +1,4 @@
-# Three brokers and one member of etcd on one host, for trying things out; see docs/containers.md.
+# Three brokers, a gateway and one member of etcd on one host, for trying things out; see docs/containers.md.
 name: felix
 
 x-confined: &confined
@@ -131,6 +131,28 @@ services:
     networks:
       cluster:
         ipv4_address: 172.29.50.13
+
+  gateway:
+    <<: *confined
+    command: [gateway]
+    depends_on:
+      setup:
+        condition: service_completed_successfully
+    # The image's check asks /ready, which the gateway has too.
+    environment:
+      FELIX_ADMIN_LISTEN: 172.29.50.30:5080
+      FELIX_GATEWAY_LISTEN: 172.29.50.30:5080
+      FELIX_TRUSTED_NETWORK: "true"
+      FELIX_BROKERS: 172.29.50.11:5000,172.29.50.12:5000,172.29.50.13:5000
+      FELIX_CA_FILE: /etc/felix-uring/ca.pem
+      FELIX_SERVER_NAME: felix.example
+    # Five seconds more than its timeout.
+    stop_grace_period: 20s
+    volumes:
+      - certificates:/etc/felix-uring:ro
+    networks:
+      cluster:
+        ipv4_address: 172.29.50.30
 
   # Runs one command of felix-uring with a new token of t1: `compose run --rm -T client cluster status`.
   client:

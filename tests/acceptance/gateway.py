@@ -1,0 +1,299 @@
+#!/usr/bin/env python3
+"""The gateway as its callers see it: the programs of docs/http.md, each resource, tokens, TLS, a stop, and schemathesis.
+
+    tests/acceptance/gateway.py DIRECTORY_OF_THE_PROGRAMS [PART...]
+
+It needs etcd, curl, jq, node, go, java and schemathesis on the PATH.
+"""
+
+import base64
+import json
+import os
+import re
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+import time
+import urllib.request
+from itertools import islice
+from urllib.parse import quote
+
+from gateway_site import CACHES, EVERYTHING, STREAMS, Gateway, token_of
+from restartable import PATIENCE_S, ROOT, cluster_of, until
+
+EVENTS, WIDE, STATE = f"{STREAMS}/events", f"{STREAMS}/wide", f"{CACHES}/primary"
+ALL_BYTES = bytes(range(256))
+PROGRAMS = {
+    "curl": ("worker.sh", "sh worker.sh"),
+    "Node": ("worker.mjs", "node worker.mjs"),
+    "Go": ("worker.go", "go run worker.go"),
+    "Java": ("Worker.java", "java Worker.java"),
+}
+
+
+def payload_of(record):
+    return record["payload"].encode() if "payload" in record else base64.b64decode(record["payload_base64"])
+
+
+def shell(cluster, *words):
+    variables = cluster.client_variables()
+    return subprocess.run([cluster.program, *words], env=variables, capture_output=True, check=False, text=True)
+
+
+def manual(cluster, gateway):
+    page = (ROOT / "docs/http.md").read_text()
+    blocks = dict(re.findall(r"^## ([^\n]*)\n(?:(?!^## ).)*?^```\w+\n(.*?)^```", page, re.DOTALL | re.MULTILINE))
+    variables = os.environ | {"FELIX_GATEWAY": gateway.url, "FELIX_AUTH_TOKEN": cluster.token}
+    variables |= {"no_proxy": gateway.host, "GOCACHE": os.path.expanduser("~/.cache/go-build")}
+
+    def is_finished():
+        group = shell(cluster, "group", "describe", "stream/t1/default/events", "billing", "--json")
+        return json.loads(group.stdout)["shards"][0]["lag"] == 0
+
+    for language, (file, command) in PROGRAMS.items():
+        (cluster.work / file).write_text(blocks[language])
+        pipes = {"stdout": subprocess.PIPE, "text": True, "start_new_session": True}
+        with subprocess.Popen(command.split(), cwd=cluster.work, env=variables, **pipes) as worker:
+            try:
+                assert f"hello from {language}\n" in worker.stdout, language
+                until(is_finished, f"the ack from {language}")
+            finally:
+                os.killpg(worker.pid, signal.SIGKILL)
+        until(lambda: gateway.metrics()["polls"] == 0, "the end of the worker's poll")
+    for _ in range(2):
+        printed = subprocess.check_output(["sh", "-ec", blocks["A lock"]], env=variables, text=True, timeout=25)
+        assert re.fullmatch(r'working with the fencing token "\d+"\n', printed), printed
+
+
+def records(cluster, gateway):
+    caller = gateway.caller()
+    cluster.create("stream", "odd%3F%20%C3%A9")
+    odd = f"{STREAMS}/{quote('odd? é', safe='')}"
+    payloads = [ALL_BYTES, b"", b"a\r\n\ndata: b\xe2\x80\xa8", b"x" * (11 << 20)]
+    for offset, payload in enumerate(payloads):
+        assert caller.expect(200, "POST", f"{odd}/records", payload).json() == {"shard": 0, "offset": offset}
+    first = caller.expect(200, "GET", f"{odd}/records?limit=3").json()
+    second = caller.expect(200, "GET", f"{odd}/records?from={first['next_offset']}").json()
+    assert [payload_of(record) for record in first["records"] + second["records"]] == payloads
+    end = caller.expect(200, "GET", f"{odd}/records?from=latest").json()
+    assert not end["records"] and end["next_offset"] >= 4, end
+    since = caller.expect(200, "GET", f"{odd}/records?limit=1&from={first['records'][2]['time']}").json()
+    assert since["records"] == first["records"][2:]
+    events = islice(gateway.caller().events(f"{odd}/events"), 1, 5)
+    assert [payload_of(json.loads(event["data"])) for event in events] == payloads
+    caller.expect(400, "GET", f"{odd}/records?from=500", says="ends at offset")
+    trimmer = token_of(cluster, permissions=[*EVERYTHING, "stream.trim:stream:t1/*/*"])
+    trim = shell(cluster, "trim", "stream/t1/default/odd%3F%20%C3%A9", "--before=2", "--yes", f"--token={trimmer}")
+    assert trim.returncode == 0, trim.stderr
+    caller.expect(410, "GET", f"{odd}/records?from=1", says="now begins at offset 2")
+    caller.expect(410, "GET", f"{odd}/events", headers={"Last-Event-ID": "0.1"})
+
+    # Each way to give a key must choose the shard that the published client does.
+    keys = [b"a b+c&d", ALL_BYTES, *(f"k{number}".encode() for number in range(20))]
+    client = cluster.connect()
+    for key in keys:
+        client.publish("t1", "default", "wide", key, key=key)
+    singles = [caller.expect(200, "POST", f"{WIDE}/records?key={quote(key, safe='')}", key).json() for key in keys]
+    encoded = [base64.b64encode(key).decode() for key in keys]
+    batch = json.dumps({"records": [{"key_base64": key, "payload_base64": key} for key in encoded]})
+    batched = caller.expect(200, "POST", f"{WIDE}/batch", b"\xef\xbb\xbf" + batch.encode()).json()["records"]
+    pages = [caller.expect(200, "GET", f"{WIDE}/records?shard={shard}").json()["records"] for shard in range(6)]
+    for key, single, in_batch in zip(keys, singles, batched, strict=True):
+        page = [payload_of(record) for record in pages[single["shard"]]]
+        assert page.count(key) == 3 and page[single["offset"]] == page[in_batch["offset"]] == key
+    caller.expect(400, "GET", f"{WIDE}/records", says="add shard=")
+    caller.expect(400, "POST", f"{WIDE}/batch", {"records": [{"payload": "a"}, {"key": "b"}]}, says="records[1]")
+    caller.expect(400, "POST", f"{WIDE}/records?kye=a", b"", says="takes [key]")
+    caller.expect(404, "POST", f"{STREAMS}/none/records", b"")
+    assert caller.expect(405, "DELETE", f"{WIDE}/records").headers["Allow"] == "POST, GET"
+
+    (start,) = islice(gateway.caller().events(f"{WIDE}/events?from=latest"), 1)
+    caller.expect(200, "POST", f"{WIDE}/records?key=k1", b"while away")
+    _, event = islice(gateway.caller().events(f"{WIDE}/events?from=latest", start["id"]), 2)
+    assert json.loads(event["data"])["payload"] == "while away"
+    caller.expect(400, "GET", f"{EVENTS}/events", headers={"Last-Event-ID": start["id"]})
+
+
+def full_queue(cluster, gateway):
+    """A batch of which one shard refuses its part."""
+    queue = "--keep-for=g", "--max-backlog-bytes=1MiB", "--shards=2", "--replicas=1"
+    cluster.manage("create", "stream/t1/default/full", *queue)
+    caller, path = gateway.caller(), f"{STREAMS}/full"
+    shards = {caller.expect(200, "POST", f"{path}/records?key={key}", b"").json()["shard"]: key for key in "abcdefgh"}
+    until(lambda: caller.ask("POST", f"{path}/records?key={shards[0]}", b"x" * 500_000).status != 200, "a full queue")
+    assert caller.expect(429, "POST", f"{path}/records?key={shards[0]}", b"").headers["Retry-After"]
+    batch = {"records": [{"key": shards[shard], "payload": ""} for shard in (0, 1)]}
+    problem = caller.expect(424, "POST", f"{path}/batch", batch).json()
+    assert [record["outcome"] for record in problem["records"]] == ["not_stored", "stored"], problem
+
+
+def groups(cluster, gateway):
+    queue = "--shards=4", "--replicas=1", "--group-order=shard", "--group-max-attempts=2", "--group-retry-delays=1h"
+    cluster.manage("create", "stream/t1/default/jobs", *queue)
+    caller, other = gateway.caller(), Gateway(cluster).caller()
+    jobs, group = f"{STREAMS}/jobs", f"{STREAMS}/jobs/groups/a%2Fb"
+
+    def poll(query=""):
+        return caller.expect(200, "POST", f"{group}/poll?limit=5&{query}").json()["records"]
+
+    def settle(verb, *claimed):
+        return other.expect(200, "POST", f"{group}/{verb}", {"receipts": [job["receipt"] for job in claimed]}).json()
+
+    assert poll() == poll("wait_ms=50") == []
+    caller.expect(204, "POST", f"{group}/next")
+    caller.send("POST", f"{group}/poll?limit=5&wait_ms=60000")
+    other.expect(200, "POST", f"{jobs}/batch", {"records": [{"key": "k", "payload": job} for job in "abc"]})
+    a, b, c = caller.receive().json()["records"]
+    assert settle("extend?visibility_ms=600000", a, b, c) == settle("extend", a) == settle("ack", a) == {"stale": []}
+    assert settle("extend", a) == {"stale": [a["receipt"]]}
+    other.expect(400, "POST", f"{jobs}/groups/another/ack", {"receipts": [b["receipt"]]}, says="receipts[0]")
+    assert settle("nack?delay_ms=1", c, b) == {"stale": []}
+    (again,) = poll("wait_ms=60000")
+    assert (again["payload"], again["attempts"]) == ("b", 2)
+    assert settle("nack", b) == {"stale": [b["receipt"]]}
+    settle("nack", again)
+    last = caller.expect(200, "POST", f"{group}/next?wait_ms=60000")
+    assert (last.body, last.headers["Felix-Attempts"]) == (b"c", "1")
+    letters = shell(cluster, "group", "dead-letters", "stream/t1/default/jobs", "a/b", "--json").stdout
+    assert json.loads(letters)["payload"] == "b"
+    settle("nack", {"receipt": last.headers["Felix-Receipt"]})
+    assert poll("wait_ms=200") == [], "the stream's delay holds"
+
+
+def caches(cluster, gateway):
+    caller, name = gateway.caller(), "a/../b ?#%+é\r\n"
+    key, counter = (f"{STATE}/{kind}/{quote(name, safe='')}" for kind in ("keys", "counters"))
+    caller.expect(404, "GET", key, says="no_such_key")
+    caller.expect(412, "PUT", key, b"", headers={"If-Match": '"0"'})
+    first = caller.expect(204, "PUT", key, ALL_BYTES, headers={"If-None-Match": "*"}).headers["ETag"]
+    assert cluster.connect().cache_get("t1", "default", "primary", name) == ALL_BYTES
+    value = caller.expect(200, "GET", key)
+    assert (value.body, value.headers["ETag"]) == (ALL_BYTES, first)
+    caller.expect(304, "GET", key, headers={"If-None-Match": first})
+    assert caller.expect(412, "PUT", key, b"", headers={"If-None-Match": "*"}).headers["ETag"] == first
+    for condition in ({"If-Match": "*"}, {"If-Match": ""}, {"If-None-Match": first}):
+        caller.expect(400, "PUT", key, b"", headers=condition)
+    second = caller.expect(204, "PUT", key, b"", headers={"If-Match": first}).headers["ETag"]
+    caller.expect(412, "DELETE", key, headers={"If-Match": first})
+    caller.expect(204, "DELETE", key, headers={"If-Match": second})
+    caller.expect(204, "PUT", f"{key}?ttl_ms=50", b"brief")
+    until(lambda: caller.ask("GET", key).status == 404, "the end of a TTL")
+
+    caller.expect(404, "GET", counter)
+    assert caller.expect(200, "POST", counter).json() == {"value": 1}
+    assert shell(cluster, "cache", "add", "cache/t1/default/primary", name, "-8").stdout == "-7\n"
+    assert caller.expect(200, "GET", counter).json() == {"value": -7}
+    assert "stands at -7" in shell(cluster, "cache", "get", "cache/t1/default/primary", name).stderr
+    caller.expect(400, "POST", counter, b"5", says="?add=N")
+    caller.expect(400, "POST", f"{counter}?add={-(2**63)}")
+    put = "cache", "put", "cache/t1/default/primary", "taken", "v", "--if-absent"
+    assert [shell(cluster, *put).returncode for _ in range(2)] == [0, 1]
+
+
+def tokens(cluster, _):
+    gateway = Gateway(cluster, "--log=trace")
+    owner = gateway.caller()
+    owner.expect(204, "PUT", f"{STATE}/keys/secret", b"s")
+    owner.expect(200, "POST", f"{WIDE}/records", b"")
+    narrow = token_of(cluster, permissions=["cache.read:cache:t1/default/primary/public"])
+    # On the owner's connection, and beside its sessions.
+    for owner.token, status in ((narrow, 403), (cluster.token[:-4] + "AAAA", 401), ("", 401)):
+        for method, path in (("GET", f"{STATE}/keys/secret"), ("POST", f"{WIDE}/records"), ("GET", f"{WIDE}/events")):
+            owner.expect(status, method, path)
+        owner.expect(status, "POST", f"{WIDE}/groups/g/poll?wait_ms=60000")
+    owner.token = cluster.token
+    owner.expect(401, "GET", "/v1/cache/t2/default/primary/keys/secret")
+
+    def revoke():
+        cluster.manage("revoke", "tenant/t1", "--sub=leaver")
+
+    # Brokers allow a token 60 s beyond its expiry.
+    for claims, lapse in (({"subject": "leaver"}, revoke), ({"lasts_s": -50}, lambda: None)):
+        token = token_of(cluster, **claims)
+        kept, worker = gateway.caller(token), gateway.caller(token)
+        kept.expect(200, "GET", f"{STATE}/keys/secret")
+        events = gateway.caller(token).events(f"{EVENTS}/events?from=latest")
+        while worker.expect(200, "POST", f"{EVENTS}/groups/g/poll?limit=1000&visibility_ms=600000").json()["records"]:
+            pass
+        worker.send("POST", f"{EVENTS}/groups/g/poll?wait_ms=60000")
+        lapse()
+        _, ending = events
+        assert ending["event"] == "problem" and json.loads(ending["data"])["status"] == 401, ending
+        assert worker.receive().status == 401
+        until(lambda kept=kept: kept.ask("GET", f"{STATE}/keys/secret").status == 401, "the end of the token")
+        owner.expect(200, "GET", f"{STATE}/keys/secret")
+        assert token.split(".")[2] not in gateway.log.read_text()
+    assert cluster.token.split(".")[2] not in gateway.log.read_text()
+
+
+def transport(cluster, _):
+    refused = shell(cluster, "gateway", "--listen=192.0.2.1:5080")
+    assert refused.returncode == 2 and "--trusted-network" in refused.stderr
+    pki = cluster.work / "pki"
+    gateway = Gateway(cluster, f"--tls-cert={pki}/broker-1/client-cert.pem --tls-key={pki}/broker-1/client-key.pem")
+    assert gateway.url.startswith("https://")
+    caller, context = gateway.caller(), ssl.create_default_context(cafile=pki / "ca.pem")
+    plain = socket.create_connection((gateway.host, gateway.port), PATIENCE_S)
+    caller.connection.sock = context.wrap_socket(plain, server_hostname="localhost")
+    caller.expect(200, "GET", "/ready")
+    caller.expect(200, "POST", f"{WIDE}/records", b"x" * 1_000_000)
+    Gateway(cluster, "--server-name=stranger").caller().expect(503, "GET", "/ready")
+
+
+def stop(cluster, _):
+    gateway = Gateway(cluster)
+    idle, worker, publisher = gateway.caller(), gateway.caller(), gateway.caller()
+    idle.expect(200, "GET", WIDE)
+    events = gateway.caller().events(f"{WIDE}/events?from=latest")
+    cluster.create("stream", "empty")
+    worker.send("POST", f"{STREAMS}/empty/groups/g/poll?wait_ms=60000")
+    publisher.send("POST", f"{EVENTS}/records", b"first half", {"Content-Length": "20"})
+    until(lambda: (metrics := gateway.metrics())["polls"] and metrics["buffered_bytes"], "both requests")
+    gateway.process.terminate()
+    assert worker.receive().json() == {"records": []} and len(list(events)) == 1
+    publisher.connection.sock.sendall(b", the rest")
+    assert publisher.receive().status == 200 and gateway.process.wait(PATIENCE_S) == 0
+
+
+def description(cluster, gateway):
+    """Half of the runs use names that exist, so that they get past the 404."""
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{gateway.url}/openapi.json") as answer:
+        paths = json.load(answer)["paths"]
+    assert len(paths) > 10
+    cluster.create("stream", "fuzz", 2)
+    cluster.create("cache", "fuzz")
+    known = '[parameters]\ntenant = "t1"\nnamespace = "default"\nname = "fuzz"\nwait_ms = 1\n'
+    checks = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
+    run = f"""run {gateway.url}/openapi.json --checks={checks},ignored_auth,unsupported_method
+        --seed=1 --max-examples={os.environ.get("EXAMPLES", "20")} --request-timeout={PATIENCE_S}
+        --phases=coverage,fuzzing --suppress-health-check=all"""
+    # An event stream has no end, so it is only asked for with names that do not exist.
+    for config, more in ((known, ["--exclude-operation-id=follow"]), ("", [])):
+        (cluster.work / "schemathesis.toml").write_text(config)
+        command = ["schemathesis", *run.split(), *more, f"--header=Authorization: Bearer {cluster.token}"]
+        variables = os.environ | {"no_proxy": gateway.host}
+        ran = subprocess.run(command, cwd=cluster.work, env=variables, text=True, capture_output=True, check=False)
+        assert ran.returncode == 0, ran.stdout[-6000:] + ran.stderr
+        print(re.search(r"\d+ generated.*", ran.stdout)[0])
+
+
+PARTS = [manual, records, full_queue, groups, caches, tokens, transport, stop, description]
+
+
+def main():
+    with cluster_of(3, sys.argv[1]) as cluster:
+        cluster.create("stream", "events")
+        cluster.create("stream", "wide", 6)
+        cluster.create("cache", "primary", 3)
+        gateway = Gateway(cluster)
+        for part in PARTS:
+            if part.__name__ in sys.argv[2:] or not sys.argv[2:]:
+                began = time.monotonic()
+                part(cluster, gateway)
+                print(f"ok: {part.__name__} in {time.monotonic() - began:.0f} s", flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,169 @@
+#!/usr/bin/env python3
+"""Tries each limit of the gateway at ten times its size under a cap on memory, and 5,000 callers with a token each.
+
+tests/acceptance/gateway_limits.py DIRECTORY_OF_THE_PROGRAMS [PART...]
+"""
+
+import contextlib
+import json
+import resource
+import sys
+from collections import Counter
+from itertools import islice
+
+from gateway_site import BROKEN, CACHES, STREAMS, Gateway, token_of
+from restartable import cluster_of, until
+
+JOBS, STATE = f"{STREAMS}/jobs", f"{CACHES}/state"
+MIB = 1 << 20
+# mimalloc reserves its first GiB at once, so this lets the heap grow by no further step. The peak is judged too.
+DATA_BYTES = 1536 * MIB
+PEAK_MIB = 512
+CALLERS = 5000
+
+
+@contextlib.contextmanager
+def capped(cluster, name, flags=""):
+    """A gateway that must still serve afterwards."""
+    gateway = Gateway(cluster, flags, DATA_BYTES)
+    yield gateway
+    until(lambda: gateway.caller().ask("POST", f"{JOBS}/records", b"").status == 200, f"a publish after {name}")
+    print(f"{name}: at most {gateway.peak_mib()} MiB", flush=True)
+    assert gateway.peak_mib() < PEAK_MIB
+    gateway.process.kill()
+
+
+def sizes(cluster):
+    with capped(cluster, "large requests") as gateway:
+        caller = gateway.caller()
+        for method, path, limit in [
+            ("POST", f"{JOBS}/records", 11 * MIB),
+            ("PUT", f"{STATE}/keys/k", 11 * MIB),
+            ("POST", f"{JOBS}/batch", 16 * MIB),
+            ("POST", f"{JOBS}/groups/g/ack", MIB),
+        ]:
+            caller.expect(413, method, path, bytes(limit + 1), says=str(limit))
+            # In chunks, without a declared length. A slow host may see the connection closed before all is sent.
+            with contextlib.suppress(*BROKEN):
+                caller.expect(413, method, path, (bytes(MIB) for _ in range(10 * limit // MIB)), says=str(limit))
+        record = {"payload": ""}
+        assert (
+            len(caller.expect(200, "POST", f"{JOBS}/batch", {"records": [record] * 10_000}).json()["records"]) == 10_000
+        )
+        caller.expect(400, "POST", f"{JOBS}/batch", {"records": [record] * 100_000}, says="at most 10000")
+        caller.expect(400, "POST", f"{JOBS}/groups/g/ack", {"receipts": [""] * 100_000}, says="at most 10000")
+        caller.expect(400, "POST", f"{JOBS}/batch", b'{"records":' + b"[" * MIB)
+        for size in (32 << 10, 320 << 10):
+            with contextlib.suppress(*BROKEN):
+                gateway.caller().expect(431, "GET", JOBS, headers={"X-Filler": "x" * size})
+
+
+def statuses_of(callers):
+    return Counter(caller.receive().status for caller in callers)
+
+
+def buffers(cluster):
+    """Bodies that stop short of their end, and answers that are not read."""
+    with capped(cluster, "unfinished bodies") as gateway:
+        callers = [gateway.caller() for _ in range(128)]
+        for caller in callers:
+            with contextlib.suppress(*BROKEN):
+                caller.send("POST", f"{JOBS}/records", bytes(10 * MIB), {"Content-Length": str(10 * MIB + 1)})
+        assert callers[-1].receive().status == 503
+        for caller in callers:
+            caller.connection.close()
+    with capped(cluster, "unread answers") as gateway:
+        gateway.caller().expect(204, "PUT", f"{STATE}/keys/large", bytes(10 * MIB))
+        callers = [gateway.caller() for _ in range(128)]
+        for caller in callers:
+            caller.send("GET", f"{STATE}/keys/large")
+        until(lambda: gateway.metrics()["buffered_bytes"] > 100 * MIB, "full buffers")
+        answers = [caller.connection.getresponse() for caller in callers]
+        assert {200, 503} <= {answer.status for answer in answers} <= {200, 429, 503}
+        for caller in callers:
+            caller.connection.close()
+
+
+def connections(cluster):
+    with capped(cluster, "connections", "--max-connections=100") as gateway:
+        callers = [gateway.caller() for _ in range(1000)]
+        statuses = Counter(caller.ask("GET", JOBS).status for caller in callers)
+        assert statuses == {200: 100, 503: 900}, statuses
+        for caller in callers:
+            caller.connection.close()
+
+
+def waiting(cluster):
+    with capped(cluster, "polls and event streams", "--max-polls=100 --max-event-streams=10") as gateway:
+        workers = [gateway.caller() for _ in range(1000)]
+        for worker in workers:
+            worker.send("POST", f"{STREAMS}/idle/groups/g/poll?wait_ms=60000")
+        until(lambda: gateway.metrics()["polls"] == 100, "waiting polls")
+        gateway.caller().expect(503, "POST", f"{STREAMS}/idle/groups/g/poll", says="--max-polls")
+        readers = [gateway.caller() for _ in range(100)]
+        for reader in readers:
+            reader.send("GET", f"{STREAMS}/idle/events")
+        answers = [reader.connection.getresponse() for reader in readers]
+        assert Counter(answer.status for answer in answers) == {200: 10, 503: 90}
+        for holder in workers + readers:
+            holder.connection.close()
+        until(lambda: not (metrics := gateway.metrics())["polls"] + metrics["event_streams"], "the end of both")
+
+
+def sessions(cluster):
+    with capped(cluster, "sessions", "--max-sessions=100") as gateway:
+        caller = gateway.caller()
+        for number in range(1000):
+            caller.token = token_of(cluster)
+            caller.expect(200, "POST", f"{STATE}/counters/sessions")
+            caller.expect(401, "GET", f"/v1/cache/stranger-{number}/default/state/keys/k")
+        metrics = gateway.metrics()
+        assert metrics["sessions"] <= 100 and metrics["broker_connections"] <= 20, metrics
+
+
+def slow_readers(cluster):
+    """Each is 250 MB behind."""
+    with capped(cluster, "slow readers") as gateway:
+        batch = json.dumps({"records": [{"key": str(key), "payload": "x" * 1000} for key in range(5000)]}).encode()
+        publisher = Gateway(cluster).caller()
+        streams = [gateway.caller().events(f"{STREAMS}/backlog/events") for _ in range(20)]
+        for _ in range(50):
+            publisher.expect(200, "POST", f"{STREAMS}/backlog/batch", batch)
+        places = {event["data"].partition(',"time"')[0] for event in islice(streams[0], 1, 250_001)}
+        assert len(places) == 250_000
+
+
+def many_callers(cluster):
+    """All at once, on connections that stay open, and then all waiting in polls."""
+    with capped(cluster, f"{CALLERS} callers") as gateway:
+        callers = [gateway.caller(token_of(cluster)) for _ in range(CALLERS)]
+        for number, caller in enumerate(callers):
+            caller.send("POST", f"{JOBS}/records?key={number}", b"job")
+        statuses = statuses_of(callers)
+        assert statuses == {200: CALLERS}, statuses
+        for number, caller in enumerate(callers):
+            caller.send("POST", f"{STREAMS}/idle/groups/g{number % 10}/poll?wait_ms=2000")
+        statuses = statuses_of(callers)
+        assert statuses == {200: CALLERS}, statuses
+        print(f"{gateway.metrics()['broker_connections']:.0f} connections to brokers")
+
+
+PARTS = [sizes, buffers, connections, waiting, sessions, slow_readers, many_callers]
+
+
+def main():
+    most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    with cluster_of(3, sys.argv[1]) as cluster:
+        cluster.create("stream", "jobs", 12)
+        cluster.create("stream", "idle", 3)
+        cluster.create("cache", "state")
+        cluster.manage("create", "stream/t1/default/backlog", "--shards=64", "--replicas=1")
+        for part in PARTS:
+            if part.__name__ in sys.argv[2:] or not sys.argv[2:]:
+                part(cluster)
+    print("ok")
+
+
+if __name__ == "__main__":
+    main()
