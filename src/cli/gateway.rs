@@ -69,6 +69,9 @@ pub(super) struct GatewayArgs {
     /// Polls that wait for their answers
     #[arg(long, env = "FELIX_GATEWAY_MAX_POLLS", value_name = "N", default_value_t = 8000, value_parser = count(), help_heading = "Limits")]
     max_polls: usize,
+    /// Shards in which polls wait, counted once for each token and group
+    #[arg(long, env = "FELIX_GATEWAY_MAX_WATCHED_SHARDS", value_name = "N", default_value_t = 100_000, value_parser = count(), help_heading = "Limits")]
+    max_watched_shards: usize,
     /// Open event streams. Each has a connection of its own to each broker
     #[arg(long, env = "FELIX_GATEWAY_MAX_EVENT_STREAMS", value_name = "N", default_value_t = 256, value_parser = count(), help_heading = "Limits")]
     max_event_streams: usize,
@@ -145,6 +148,7 @@ impl GatewayArgs {
                 connections: self.max_connections,
                 sessions: self.max_sessions,
                 polls: self.max_polls,
+                watched_shards: self.max_watched_shards,
                 event_streams: self.max_event_streams,
                 buffered_bytes: self.max_buffered_bytes,
             },

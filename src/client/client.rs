@@ -115,8 +115,8 @@ impl Client {
     }
 
     /// Learns the brokers and the leaders from the first seed that answers. Without it, the client begins at a seed and
-    /// follows redirects.
-    pub async fn discover(&self) -> Attempt<()> {
+    /// follows redirects. Returns the brokers' addresses.
+    pub async fn discover(&self) -> Attempt<Vec<Rc<str>>> {
         let kind = match self.name.kind {
             ShardKind::Stream => OwnedKind::Stream,
             ShardKind::Cache => OwnedKind::Cache,
@@ -155,13 +155,13 @@ impl Client {
         if view.owners.is_empty() {
             return Err(Fault::Missing(format!("there is no {}", self.name)));
         }
-        for broker in topology.brokers {
-            self.note_broker(&broker.addr);
-        }
         let leaders = view.owners.iter();
         let leaders = leaders.map(|owner| self.note_broker(owner.addr.as_deref().unwrap_or(&seed)));
         self.leaders.replace((0..).zip(leaders).collect());
-        Ok(())
+        let brokers = topology.brokers.iter();
+        Ok(brokers
+            .map(|broker| self.note_broker(&broker.addr))
+            .collect())
     }
 
     /// Returns the one copy of the address, which all its shards share.
@@ -195,7 +195,7 @@ impl Client {
     }
 
     /// [`Self::connection`], but does not wait out the handshake with a dead leader.
-    async fn connection_to_leader(&self, addr: &str) -> Attempt<Rc<Connection>> {
+    async fn connection_to_leader(&self, addr: &Rc<str>) -> Attempt<Rc<Connection>> {
         if let Some(connection) = self.open_connection(addr) {
             return Ok(connection);
         }
@@ -204,7 +204,9 @@ impl Client {
             return connect.await;
         }
         let silent = || Fault::Lost(format!("{addr}: timed out"));
-        let connected = self.clock.timeout(DIAL_PATIENCE, connect).await;
+        // All shards of a dead leader share one wait.
+        let patience = DIAL_PATIENCE.saturating_sub(self.pool.slot(addr)?.dialling_for());
+        let connected = self.clock.timeout(patience, connect).await;
         connected.ok_or_else(silent)?
     }
 

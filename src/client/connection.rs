@@ -20,7 +20,7 @@ use crate::{Attempt, Fault, Frames, Login, Pool};
 
 /// Authenticated QUIC streams that are kept for later requests.
 const IDLE_STREAMS: usize = 64;
-/// Calls in flight. Further ones wait in order. They must not wait for QUIC's limit of streams, 128 or more, which
+/// Calls and producers in flight. Further ones wait in order. They must not wait for QUIC's limit of streams, 128 or more, which
 /// never rises while earlier callers reuse their streams.
 const CALLS: usize = IDLE_STREAMS;
 
@@ -31,7 +31,7 @@ pub struct Connection {
     pub(crate) link: Rc<Link>,
     pub(crate) login: Arc<Login>,
     pub(crate) pipelines: Pipelines,
-    calls: Semaphore,
+    pub(crate) calls: Semaphore,
     idle: RefCell<Vec<Stream>>,
 }
 

@@ -1,6 +1,7 @@
 //! Makes QUIC connections to brokers' client ports.
 
 use std::fmt::Display;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -88,7 +89,7 @@ impl Dialler {
     }
 
     /// Succeeds once one of these brokers completes a handshake, which needs no token.
-    pub async fn reach_any(&self, addrs: &[String]) -> Attempt<()> {
+    pub async fn reach_any(&self, addrs: &[Rc<str>]) -> Attempt<()> {
         let dials = addrs.iter().map(|addr| Box::pin(self.dial(addr)));
         select_ok(dials).await.map(drop)
     }

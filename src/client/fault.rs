@@ -119,7 +119,9 @@ impl Fault {
                 RefusedReason::UnknownProducer => Self::UnknownProducer,
                 _ => Self::failed(it.message),
             },
-            Answer::StreamDeleted(_) => Self::failed("the stream was removed"),
+            Answer::StreamDeleted(_) => {
+                Self::Refused(Refusal::new(ErrorCode::NotFound, "the stream was removed"))
+            }
             Answer::Unsupported(_) => Self::Unsupported,
             other => Self::lost(format!("the unexpected answer {}", other.type_name())),
         }

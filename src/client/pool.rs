@@ -6,6 +6,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::{Duration, Instant};
 
 use felix_uring_protocol::wire::client::{ErrorCode, Refusal};
 use futures_util::FutureExt;
@@ -20,7 +21,10 @@ const STREAMS_PER_LINK: usize = 96;
 const MAX_LINKS: usize = 256;
 
 /// A handshake goes on while nobody waits for it, and all who need it share it.
-type Dial = Shared<LocalBoxFuture<'static, Attempt<Rc<Link>>>>;
+struct Dial {
+    began: Instant,
+    link: Shared<LocalBoxFuture<'static, Attempt<Rc<Link>>>>,
+}
 
 /// Room for one QUIC stream on a connection, which may still be in its handshake.
 #[derive(Clone)]
@@ -28,12 +32,18 @@ pub(crate) struct Slot(Rc<Dial>);
 
 impl Slot {
     pub(crate) async fn link(&self) -> Attempt<Rc<Link>> {
-        Dial::clone(&self.0).await
+        self.0.link.clone().await
     }
 
     /// The outcome of the handshake, once there is one.
     fn outcome(&self) -> Option<Attempt<Rc<Link>>> {
-        Dial::clone(&self.0).now_or_never()
+        self.0.link.clone().now_or_never()
+    }
+
+    /// How long the handshake has been going on; zero once it has ended.
+    pub(crate) fn dialling_for(&self) -> Duration {
+        self.outcome()
+            .map_or_else(|| self.0.began.elapsed(), |_| Duration::ZERO)
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -95,7 +105,10 @@ impl Pool {
         let dialler = self.dialler.clone();
         let addr = Rc::clone(addr);
         let dial = async move { dialler.dial(&addr).await.map(Rc::new) };
-        let slot = Slot(Rc::new(dial.boxed_local().shared()));
+        let slot = Slot(Rc::new(Dial {
+            began: Instant::now(),
+            link: dial.boxed_local().shared(),
+        }));
         links.push(slot.clone());
         Ok(slot)
     }

@@ -230,18 +230,37 @@ impl<T> Flush<'_, T> {
         }
     }
 
-    /// Sends until every batch is acknowledged. The answers come in order.
+    /// Sends until every parcel is acknowledged. The shards of one leader take turns at a limited number of streams.
     async fn drain(&mut self, broker: &Connection, outage: &Outage) -> Attempt<()> {
+        loop {
+            self.sent = 0;
+            let _turn = broker.calls.acquire().await;
+            self.take_turn(broker, outage).await?;
+            if self.producer.queue.borrow().is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    fn fill_window(&mut self) {
+        while self.unacked.len() < WINDOW
+            && let Some(batch) = self.producer.next_batch()
+        {
+            self.unacked.push_back(batch);
+        }
+    }
+
+    /// Sends what is queued, and later parcels too unless others wait for a stream. The answers come in order.
+    async fn take_turn(&mut self, broker: &Connection, outage: &Outage) -> Attempt<()> {
         let Self {
             producer, client, ..
         } = *self;
-        self.sent = 0;
         let mut stream = client.in_time(self.open(broker)).await?;
+        self.fill_window();
         loop {
-            while self.unacked.len() < WINDOW
-                && let Some(batch) = producer.next_batch()
-            {
-                self.unacked.push_back(batch);
+            let takes_more = broker.calls.available_permits() > 0;
+            if takes_more {
+                self.fill_window();
             }
             if self.unacked.is_empty() {
                 broker.release(stream);
@@ -265,7 +284,7 @@ impl<T> Flush<'_, T> {
                     self.on_ack(&answer?)?;
                     outage.end();
                 }
-                () = producer.wait_for_parcel(), if self.sent < WINDOW => {}
+                () = producer.wait_for_parcel(), if takes_more && self.sent < WINDOW => {}
             }
         }
     }

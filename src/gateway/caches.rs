@@ -131,12 +131,6 @@ pub(crate) async fn read_counter(call: Call<'_>) -> Result<Answer, Problem> {
 }
 
 pub(crate) async fn add_to_counter(call: Call<'_>) -> Result<Answer, Problem> {
-    // A number in the body must not pass for an add of 1.
-    if call.has_body() {
-        return Err(Problem::invalid(
-            "this request has no body; give the number as ?add=N",
-        ));
-    }
     let delta = call.query.number(&ADD).unwrap_or(1);
     let value = CacheKey::new(&call.session.client, &call.key()?)?
         .add(delta)

@@ -37,12 +37,14 @@ const HEARTBEAT: Duration = Duration::from_secs(15);
 struct Plan {
     shards: Range<u32>,
     from: PositionOrAge,
-    /// It takes the place of `from`.
-    resume: Option<EventId>,
+    /// An offset for each shard, which takes the place of `from`.
+    resume: Option<Vec<u64>>,
 }
 
 pub(crate) async fn follow(call: Call<'_>) -> Result<Answer, Problem> {
     let share = call.gateway.usage.event_streams.take(1)?;
+    // An event stream may last for days, so it must not begin with the shards of an earlier stream of this name.
+    call.session.check_layout().await?;
     let shards = call.session.client.shards(call.query.number(&SHARD))?;
     let last_id = call
         .headers
@@ -51,7 +53,7 @@ pub(crate) async fn follow(call: Call<'_>) -> Result<Answer, Problem> {
     let plan = Plan {
         from: call.query.start()?,
         resume: last_id
-            .map(|id| EventId::parse(id.as_bytes(), &shards))
+            .map(|id| EventId::offsets_in(id.as_bytes(), &shards))
             .transpose()?,
         shards,
     };
@@ -107,12 +109,12 @@ async fn stream(
         Err(fault) => return drop(started.send(Err(fault))),
     };
     let _ = started.send(Ok(()));
-    let id = EventId::new(
-        plan.shards.start,
-        cursors.iter().map(Cursor::offset).collect(),
-    );
+    let progress = Progress {
+        first_shard: plan.shards.start,
+        offsets: cursors.iter().map(Cursor::offset).collect(),
+    };
     tokio::select! {
-        _ = inbox.forward(client, reader.run(cursors), id, sender) => {}
+        _ = inbox.forward(client, reader.run(cursors), progress, sender) => {}
         () = gateway.wait_for_stop() => {}
     }
 }
@@ -126,7 +128,7 @@ impl Plan {
             let resumed = self
                 .resume
                 .as_ref()
-                .map(|id| Position::Offset(id.offset(shard)));
+                .map(|offsets| Position::Offset(offsets[(shard - self.shards.start) as usize]));
             let mut cursor = reader
                 .cursor(shard, Start::At(resumed.unwrap_or(from.position)))
                 .await?;
@@ -134,6 +136,18 @@ impl Plan {
             Ok(cursor)
         };
         each_shard(self.shards.clone(), cursor).await
+    }
+}
+
+/// Each shard's offset after the events that have been sent.
+struct Progress {
+    first_shard: u32,
+    offsets: Vec<u64>,
+}
+
+impl Progress {
+    fn id(&self) -> EventId {
+        EventId::new(self.first_shard, &self.offsets)
     }
 }
 
@@ -150,12 +164,14 @@ impl Inbox {
         &self,
         client: &Client,
         reading: impl Future<Output = Attempt<()>>,
-        mut id: EventId,
+        mut progress: Progress,
         sender: &mpsc::Sender<Bytes>,
     ) -> Result<(), mpsc::error::SendError<Bytes>> {
         let mut reading = Box::pin(reading);
         // An id without data is no event, but lets a caller resume from `latest` before the first record has come.
-        sender.send(format!("id: {id}\n\n").into()).await?;
+        sender
+            .send(format!("id: {}\n\n", progress.id()).into())
+            .await?;
         loop {
             let mut ended = None;
             tokio::select! {
@@ -165,7 +181,7 @@ impl Inbox {
                 () = tokio::time::sleep(HEARTBEAT) => drop(sender.try_send(": \n\n".into())),
             }
             let _stop = client.stop_clock();
-            while let Some(chunk) = self.next_chunk(&mut id) {
+            while let Some(chunk) = self.next_chunk(&mut progress) {
                 sender.send(chunk).await?;
             }
             match ended {
@@ -186,14 +202,14 @@ impl Inbox {
     }
 
     /// JSON escapes all line breaks, so a payload cannot end its event.
-    fn next_chunk(&self, id: &mut EventId) -> Option<Bytes> {
+    fn next_chunk(&self, progress: &mut Progress) -> Option<Bytes> {
         let mut records = self.records.borrow_mut();
         let mut chunk = Vec::new();
         while chunk.len() < CHUNK_BYTES
             && let Some(record) = records.pop_front()
         {
-            id.advance(record.shard, record.offset + 1);
-            chunk.extend(format!("id: {id}\ndata: ").bytes());
+            progress.offsets[(record.shard - progress.first_shard) as usize] = record.offset + 1;
+            chunk.extend(format!("id: {}\ndata: ", progress.id()).bytes());
             chunk.extend(json_of(&RecordJson::from(&record)));
             chunk.extend(b"\n\n");
         }

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use crate::Gateway;
 use crate::body::{Answer, BYTES, answer, empty_answer, json_answer};
-use crate::limits::MAX_ITEMS;
+use crate::limits::{MAX_ITEMS, Share};
 use crate::problem::Problem;
 use crate::query::{DELAY_MS, LIMIT, VISIBILITY_MS, WAIT_MS};
 use crate::ready_shards::{claim_now, claim_when_ready};
@@ -50,7 +50,7 @@ pub(crate) struct Receipts {
 
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct Settled {
-    /// The receipts whose claims had ended, so that their records may come again. All others have taken effect.
+    /// The receipts that came too late, so that their records may come again. All others have taken effect.
     stale: Vec<String>,
 }
 
@@ -78,15 +78,17 @@ fn claim_of(session: &Session, receipt: &str) -> Option<Claim> {
     })
 }
 
+/// The records of a poll, and the memory that they take.
+type Polled = Result<(Vec<Claimed>, Share), Problem>;
+
 struct Poll {
     limit: u32,
     wait: Duration,
     claim_time: Duration,
 }
 
-async fn claim(call: &Call<'_>) -> Result<Vec<Claimed>, Problem> {
+async fn claim(call: &Call<'_>) -> Polled {
     let usage = &call.gateway.usage;
-    usage.buffered_bytes.check_room(1)?;
     let share = usage.polls.take(1)?;
     let poll = Poll {
         limit: call.query.number(&LIMIT).unwrap_or(1),
@@ -101,12 +103,12 @@ async fn claim(call: &Call<'_>) -> Result<Vec<Claimed>, Problem> {
         poll.run(&gateway, &session, caller).await;
         drop(share);
     });
-    Ok(answered.await.map_err(Problem::unavailable)??)
+    answered.await.map_err(Problem::unavailable)?
 }
 
 /// A poll for one record, for callers without a JSON parser or with binary payloads.
 pub(crate) async fn next(call: Call<'_>) -> Result<Answer, Problem> {
-    let Some(claimed) = claim(&call).await?.pop() else {
+    let Some(claimed) = claim(&call).await?.0.pop() else {
         return Ok(empty_answer(StatusCode::NO_CONTENT));
     };
     let claim = claimed.claim();
@@ -124,7 +126,7 @@ pub(crate) async fn next(call: Call<'_>) -> Result<Answer, Problem> {
 }
 
 pub(crate) async fn poll(call: Call<'_>) -> Result<Answer, Problem> {
-    let claimed = claim(&call).await?;
+    let (claimed, _share) = claim(&call).await?;
     let jobs = claimed.iter().map(|claimed| Job {
         receipt: receipt_of(call.session, claimed.claim()),
         attempts: claimed.attempts,
@@ -140,12 +142,14 @@ impl Poll {
         self,
         gateway: &Gateway,
         session: &Rc<Session>,
-        mut caller: oneshot::Sender<Attempt<Vec<Claimed>>>,
+        mut caller: oneshot::Sender<Polled>,
     ) {
         let mut member = Member::new(&session.client, &session.group);
         member.claim_time = self.claim_time;
         let claimed = if self.wait.is_zero() {
-            claim_now(session, member, self.limit).await
+            claim_now(session, member, self.limit)
+                .await
+                .map_err(Problem::from)
         } else {
             let give_up = async {
                 tokio::select! {
@@ -154,26 +158,39 @@ impl Poll {
                     () = gateway.wait_for_stop() => {}
                 }
             };
-            claim_when_ready(session, member, self.limit, give_up).await
+            claim_when_ready(
+                session,
+                &gateway.usage.watched_shards,
+                member,
+                self.limit,
+                give_up,
+            )
+            .await
         };
-        if let Err(Ok(unused)) = caller.send(claimed)
-            && let Some(first) = unused.first()
-        {
-            // The lowest goes last, because in an ordered group a release ends the claims of all later records.
-            let releases = unused
-                .iter()
-                .rev()
-                .map(|claimed| (claimed.claim(), Verdict::Release));
+        let claimed = match claimed {
+            Ok(claimed) => claimed,
+            Err(problem) => return drop(caller.send(Err(problem))),
+        };
+        let mut claims = Vec::from_iter(claimed.iter().map(Claimed::claim));
+        let bytes = claimed.iter().map(|claimed| claimed.record.payload.len());
+        let share = gateway.usage.buffered_bytes.take(bytes.sum());
+        let has_room = share.is_ok();
+        if caller.send(share.map(|share| (claimed, share))).is_ok() && has_room {
+            return;
+        }
+        // The lowest goes last, because in an ordered group a release ends the claims of all later records.
+        claims.reverse();
+        if let Some(&Claim { shard, .. }) = claims.first() {
+            let releases = claims.into_iter().map(|claim| (claim, Verdict::Release));
             // If this fails, the claims expire.
-            let _ = Box::pin(member.settle(first.record.shard, releases.collect())).await;
+            let _ = Box::pin(member.settle(shard, releases.collect())).await;
         }
     }
 }
 
 /// The claims of a request's receipts by shard. They ascend, so that in an ordered group only the first nack counts.
-async fn read_claims(call: &mut Call<'_>) -> Result<BTreeMap<u32, BTreeSet<Claim>>, Problem> {
-    let (body, _share) = call.read_body(MAX_RECEIPTS_BYTES).await?;
-    let Receipts { receipts } = parse_json(&body)?;
+fn claims_in(session: &Session, body: &[u8]) -> Result<BTreeMap<u32, BTreeSet<Claim>>, Problem> {
+    let Receipts { receipts } = parse_json(body)?;
     let mut shards = BTreeMap::<_, BTreeSet<_>>::new();
     for (index, receipt) in receipts.iter().enumerate() {
         let foreign = || {
@@ -181,15 +198,16 @@ async fn read_claims(call: &mut Call<'_>) -> Result<BTreeMap<u32, BTreeSet<Claim
                 "receipts[{index}] is not from a poll of this stream and group"
             ))
         };
-        let claim = claim_of(call.session, receipt).ok_or_else(foreign)?;
+        let claim = claim_of(session, receipt).ok_or_else(foreign)?;
         shards.entry(claim.shard).or_default().insert(claim);
     }
     Ok(shards)
 }
 
 pub(crate) async fn settle(operation: Operation, mut call: Call<'_>) -> Result<Answer, Problem> {
-    let shards = read_claims(&mut call).await?;
+    let (body, _share) = call.read_body(MAX_RECEIPTS_BYTES).await?;
     let session = call.session;
+    let shards = claims_in(session, &body)?;
     let mut member = Member::new(&session.client, &session.group);
     member.claim_time = call.query.duration(&VISIBILITY_MS);
     // A request without receipts also goes to a broker, which judges its token.

@@ -82,10 +82,12 @@ impl Gateway {
         // Probes need no token, so those that come meanwhile get the last result, and cause no handshake.
         let was_ready = last.is_some_and(|(_, is_ready)| is_ready);
         self.readiness.set(Some((Instant::now(), was_ready)));
-        let Config {
-            dialler, brokers, ..
-        } = &self.config;
-        let is_ready = dialler.reach_any(brokers).await.is_ok();
+        let is_ready = self
+            .config
+            .dialler
+            .reach_any(&self.sessions.brokers())
+            .await
+            .is_ok();
         self.readiness.set(Some((Instant::now(), is_ready)));
         is_ready
     }

@@ -10,12 +10,17 @@ pub(crate) const MAX_HEADER_BYTES: usize = 32 << 10;
 /// The records of a batch, and the receipts of an ack.
 pub(crate) const MAX_ITEMS: usize = 10_000;
 
+/// Each connection has room for a body of this size beyond `buffered_bytes`, so that large ones cannot stop acks.
+pub(crate) const SMALL_BODY_BYTES: usize = 8 << 10;
+
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     pub connections: usize,
     /// Pairs of a token and a stream, group or cache.
     pub sessions: usize,
     pub polls: usize,
+    /// In which the sessions of groups wait for work.
+    pub watched_shards: usize,
     pub event_streams: usize,
     /// Of the bodies of requests and answers.
     pub buffered_bytes: usize,
@@ -24,6 +29,7 @@ pub struct Limits {
 pub(crate) struct Usage {
     pub connections: Budget,
     pub polls: Budget,
+    pub watched_shards: Budget,
     pub event_streams: Budget,
     pub buffered_bytes: Budget,
 }
@@ -33,14 +39,20 @@ impl Usage {
         Self {
             connections: Budget::new(limits.connections, "max-connections"),
             polls: Budget::new(limits.polls, "max-polls"),
+            watched_shards: Budget::new(limits.watched_shards, "max-watched-shards"),
             event_streams: Budget::new(limits.event_streams, "max-event-streams"),
-            buffered_bytes: Budget::new(limits.buffered_bytes, "max-buffered-bytes"),
+            buffered_bytes: Budget {
+                spare: limits.connections * SMALL_BODY_BYTES,
+                ..Budget::new(limits.buffered_bytes, "max-buffered-bytes")
+            },
         }
     }
 }
 
 pub(crate) struct Budget {
     limit: usize,
+    /// What shares of up to [`SMALL_BODY_BYTES`] may take beyond the limit.
+    spare: usize,
     flag: &'static str,
     /// Atomic only because a share travels in the `Bytes` of an answer, which must be `Send`.
     used: Arc<AtomicUsize>,
@@ -53,9 +65,10 @@ pub(crate) struct Share {
 }
 
 impl Budget {
-    pub(crate) fn new(limit: usize, flag: &'static str) -> Self {
+    fn new(limit: usize, flag: &'static str) -> Self {
         Self {
             limit,
+            spare: 0,
             flag,
             used: Arc::default(),
         }
@@ -65,16 +78,10 @@ impl Budget {
         self.used.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn check_room(&self, amount: usize) -> Result<(), Problem> {
-        if self.used() + amount > self.limit {
-            return Err(Problem::at_limit(self.flag, self.limit));
-        }
-        Ok(())
-    }
-
     pub(crate) fn take(&self, amount: usize) -> Result<Share, Problem> {
-        self.check_room(amount)?;
-        Ok(self.take_anyway(amount))
+        let mut share = self.take_anyway(0);
+        self.enlarge(&mut share, amount)?;
+        Ok(share)
     }
 
     /// For what is held already, and must not be dropped.
@@ -87,7 +94,13 @@ impl Budget {
     }
 
     pub(crate) fn enlarge(&self, share: &mut Share, more: usize) -> Result<(), Problem> {
-        share.amount += std::mem::take(&mut self.take(more)?.amount);
+        let is_small = share.amount + more <= SMALL_BODY_BYTES;
+        let limit = self.limit + if is_small { self.spare } else { 0 };
+        if self.used() + more > limit {
+            return Err(Problem::at_limit(self.flag, self.limit));
+        }
+        self.used.fetch_add(more, Ordering::Relaxed);
+        share.amount += more;
         Ok(())
     }
 }

@@ -64,6 +64,11 @@ pub(crate) fn render(gateway: &Gateway) -> String {
             "Polls that are not answered yet.",
         ),
         (
+            "watched_shards",
+            usage.watched_shards.used(),
+            "Shards in which polls wait for work.",
+        ),
+        (
             "event_streams",
             usage.event_streams.used(),
             "Open event streams.",

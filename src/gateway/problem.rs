@@ -127,10 +127,8 @@ impl Problem {
         self
     }
 
-    /// Whether the token, or what the session knows of its stream or cache, is no longer good.
-    pub(crate) fn outdates_session(&self) -> bool {
-        let codes = [ErrorCode::NotFound, ErrorCode::StaleWidth];
-        self.status == StatusCode::UNAUTHORIZED || codes.iter().any(|code| code.name() == self.code)
+    pub(crate) fn has_code(&self, code: ErrorCode) -> bool {
+        self.code == code.name()
     }
 
     pub(crate) fn json(&self) -> Vec<u8> {

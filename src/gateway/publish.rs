@@ -27,8 +27,9 @@ const MAX_BATCH_BYTES: usize = 16 << 20;
 const MAX_KEY_BYTES: usize = u16::MAX as usize;
 /// A batch's records for one shard are sent in parcels of about this size, so that each fits a frame.
 const PARCEL_BYTES: usize = 1 << 20;
-/// What a parcel holds beside its payloads, and a record while its request waits.
-const PARCEL_OVERHEAD_BYTES: usize = 256;
+/// What a record of a batch holds beside its payload, and a shard while its producer works.
+const RECORD_OVERHEAD_BYTES: usize = 128;
+const SHARD_OVERHEAD_BYTES: usize = 4 << 10;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -261,10 +262,13 @@ pub(crate) async fn batch(mut call: Call<'_>) -> Result<Answer, Problem> {
     }
     let count = records.len();
     let budget = &call.gateway.usage.buffered_bytes;
-    budget.enlarge(&mut share, count * PARCEL_OVERHEAD_BYTES)?;
+    let shards = split(call.session, &body, records)?;
+    // A publish to one shard is bounded by its connection.
+    let overhead = count * RECORD_OVERHEAD_BYTES + (shards.len() - 1) * SHARD_OVERHEAD_BYTES;
+    budget.enlarge(&mut share, overhead)?;
     let share = Rc::new(share);
     let mut sent = Vec::new();
-    for (shard, parts) in split(call.session, &body, records)? {
+    for (shard, parts) in shards {
         for part in parts {
             let fate = send(
                 call.session,

@@ -1,7 +1,7 @@
 //! Records as JSON, and the pages of a shard.
 
 use base64::Engine;
-use felix_uring_client::{Layout, Record, format_time_us};
+use felix_uring_client::{Record, format_time_us};
 use felix_uring_protocol::wire::client::blob;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -57,9 +57,8 @@ pub(crate) struct StreamInfo {
 
 /// Asks a broker, since the session alone does not show that its token is still valid.
 pub(crate) async fn describe(call: Call<'_>) -> Result<Answer, Problem> {
-    let client = &call.session.client;
-    client.discover().await?;
-    let Layout { shards, .. } = Layout::of(client).await?;
+    call.session.check_layout().await?;
+    let shards = call.session.layout.shards;
     Ok(json_answer(&StreamInfo { shards }))
 }
 

@@ -16,22 +16,20 @@ use hyper::body::{Body as _, Incoming};
 use percent_encoding::percent_decode_str;
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 
 use crate::body::{Answer, TEXT, answer, json_answer};
-use crate::limits::{MAX_ITEMS, Share};
+use crate::limits::{MAX_ITEMS, SMALL_BODY_BYTES, Share};
 use crate::problem::Problem;
 use crate::query::Query;
-use crate::routes::{Operation, Route};
+use crate::routes::{Content, Operation, Route};
 use crate::sessions::{Session, SessionKey};
 use crate::{Gateway, caches, events, groups, metrics, openapi, publish, records};
 
-/// The longest silence within a request's body.
-const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// For the whole of a request's body, so that a trickle cannot hold memory.
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the rest of a refused body is read. Many clients look at the answer only after they have sent it all.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Smaller answers are bounded by the number of connections.
-const COUNTED_ANSWER_BYTES: usize = 8 << 10;
 /// What a request holds beside its body while it waits for a broker, also after its caller has gone.
 const REQUEST_BYTES: usize = 512;
 
@@ -63,7 +61,7 @@ pub(crate) async fn answer_to(
         Err(problem) => Err(problem),
     };
     let mut answer = result.unwrap_or_else(Problem::into_answer);
-    if answer.body().len() >= COUNTED_ANSWER_BYTES {
+    if answer.body().len() >= SMALL_BODY_BYTES {
         answer
             .body_mut()
             .count_against(&gateway.usage.buffered_bytes);
@@ -102,7 +100,7 @@ async fn serve(
     }
     let key = SessionKey::new(route, &names, bearer_token(&head.headers)?);
     let session = gateway.sessions.open(&key).await?;
-    let call = Call {
+    let mut call = Call {
         gateway,
         session: &session,
         headers: &head.headers,
@@ -110,20 +108,17 @@ async fn serve(
         names,
         body,
     };
+    if !route.method.is_safe() {
+        call.refuse_unused(route).await?;
+    }
     let mut answer = match dispatch(route.operation, call).await {
-        Err(problem) if problem.outdates_session() => {
-            gateway.sessions.end(&key);
-            return Err(problem);
-        }
-        answered => answered?,
+        Ok(answer) => answer,
+        Err(problem) => return Err(Box::pin(session.explain(problem)).await),
     };
     if route.method.is_safe() {
-        // A read can be refused after the fact, which a write or a poll cannot.
-        if answer.body().len() >= COUNTED_ANSWER_BYTES {
-            gateway
-                .usage
-                .buffered_bytes
-                .check_room(answer.body().len())?;
+        // Unlike a write, a read can be refused after the fact.
+        if answer.body().len() >= SMALL_BODY_BYTES {
+            gateway.usage.buffered_bytes.take(answer.body().len())?;
         }
         let headers = answer.headers_mut();
         headers.insert(
@@ -145,7 +140,7 @@ async fn dispatch(operation: Operation, call: Call<'_>) -> Result<Answer, Proble
         Operation::Publish => publish::one(call).await,
         Operation::PublishBatch => publish::batch(call).await,
         Operation::ReadPage => Box::pin(records::page(call)).await,
-        Operation::Follow => events::follow(call).await,
+        Operation::Follow => Box::pin(events::follow(call)).await,
         Operation::Poll => groups::poll(call).await,
         Operation::Next => groups::next(call).await,
         Operation::Ack | Operation::Nack | Operation::Extend => {
@@ -207,8 +202,9 @@ impl<'a> Call<'a> {
         let budget = &self.gateway.usage.buffered_bytes;
         let mut share = budget.take(REQUEST_BYTES)?;
         let mut whole = Vec::new();
+        let deadline = Instant::now() + BODY_TIMEOUT;
         while !self.body.is_end_stream()
-            && let Some(chunk) = next_chunk(self.body).await?
+            && let Some(chunk) = next_chunk(self.body, deadline).await?
         {
             let needed = whole.len() + chunk.len();
             if needed > max_bytes {
@@ -229,15 +225,36 @@ impl<'a> Call<'a> {
         Ok((whole.into(), share))
     }
 
-    pub(crate) fn has_body(&self) -> bool {
-        !self.body.is_end_stream()
+    /// A condition or a number that the route would ignore must not pass for accepted.
+    async fn refuse_unused(&mut self, route: &Route) -> Result<(), Problem> {
+        let is_conditional = || {
+            self.headers.contains_key(header::IF_MATCH)
+                || self.headers.contains_key(header::IF_NONE_MATCH)
+        };
+        if route.headers.is_empty() && is_conditional() {
+            return Err(Problem::invalid(
+                "only the writes of a cache's keys take a condition",
+            ));
+        }
+        // Some libraries cannot post without a body.
+        if matches!(route.takes, Content::None)
+            && !matches!(
+                self.read_body(SMALL_BODY_BYTES).await?.0.trim_ascii(),
+                b"" | b"{}"
+            )
+        {
+            return Err(Problem::invalid(
+                "this request has no body; give its parameters in the URL",
+            ));
+        }
+        Ok(())
     }
 }
 
-async fn next_chunk(body: &mut Incoming) -> Result<Option<Bytes>, Problem> {
-    let Ok(frame) = timeout(BODY_TIMEOUT, body.frame()).await else {
+async fn next_chunk(body: &mut Incoming, deadline: Instant) -> Result<Option<Bytes>, Problem> {
+    let Ok(frame) = timeout_at(deadline.into(), body.frame()).await else {
         let detail = format!(
-            "nothing of the body has arrived for {} s",
+            "the body has not arrived within {} s",
             BODY_TIMEOUT.as_secs()
         );
         return Err(Problem::transient(

@@ -4,13 +4,15 @@
 //! A session is only a shortcut. The brokers judge every request, and end the streams of a token that has lapsed.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
-use felix_uring_client::{Attempt, Client, Dialler, Layout, Login, Pool};
+use felix_uring_client::{Attempt, Client, Dialler, Fault, Layout, Login, Pool};
 use felix_uring_protocol::ids::{Name, NameError, Namespace, ShardKind, StreamName, TenantId};
+use felix_uring_protocol::wire::client::{ErrorCode, Refusal};
 use felix_uring_protocol::wire::routing::Routing;
+use http::StatusCode;
 use tokio::sync::OnceCell;
 
 use crate::Config;
@@ -88,7 +90,9 @@ pub(crate) struct Session {
 type Opening = Rc<OnceCell<Attempt<Rc<Session>>>>;
 
 pub(crate) struct Sessions {
-    brokers: Vec<String>,
+    seeds: Vec<Rc<str>>,
+    /// As a broker last listed them, so that the seeds need not stay alive.
+    learned: RefCell<Vec<Rc<str>>>,
     dialler: Dialler,
     timeout: Duration,
     limit: usize,
@@ -108,7 +112,12 @@ impl Sessions {
             ..config.dialler.clone()
         };
         Self {
-            brokers: config.brokers.clone(),
+            seeds: config
+                .brokers
+                .iter()
+                .map(|addr| addr.as_str().into())
+                .collect(),
+            learned: RefCell::default(),
             first_pool: Pool::shared(dialler.clone()),
             dialler,
             timeout: config.timeout,
@@ -124,26 +133,31 @@ impl Sessions {
         self.open.borrow().len()
     }
 
+    pub(crate) fn brokers(&self) -> Vec<Rc<str>> {
+        let learned = self.learned.borrow();
+        let all = BTreeSet::from_iter(self.seeds.iter().chain(&*learned));
+        all.into_iter().cloned().collect()
+    }
+
     /// The QUIC connections at the last sweep.
     pub(crate) fn links(&self) -> usize {
         self.links.get()
     }
 
     pub(crate) async fn open(&self, key: &SessionKey) -> Result<Rc<Session>, Problem> {
-        if let Some(session) = self.open.borrow().get(&key.0) {
+        if let Some(session) = self.open.borrow().get(&key.0)
+            && !session.is_outdated.get()
+        {
             session.used_at.set(Instant::now());
             return Ok(Rc::clone(session));
         }
         Box::pin(self.open_new(key)).await
     }
 
-    pub(crate) fn end(&self, key: &SessionKey) {
-        self.open.borrow_mut().remove(&key.0);
-    }
-
     /// Only a valid token takes a place, so bad ones cannot push out the sessions of others.
     async fn open_new(&self, key: &SessionKey) -> Result<Rc<Session>, Problem> {
         let (name, group, token) = key.parse()?;
+        self.open.borrow_mut().remove(&key.0);
         let opening = Rc::clone(self.opening.borrow_mut().entry(key.0.clone()).or_default());
         let opened = opening
             .get_or_init(|| self.connect(name, group, token))
@@ -166,9 +180,10 @@ impl Sessions {
         let login = Login::with_token(&tenant, token)?;
         let known_pool = self.pool_of(&tenant);
         let pool = Rc::clone(known_pool.as_ref().unwrap_or(&self.first_pool));
-        let mut client = Client::new(name, pool, login, &self.brokers, self.timeout);
+        let mut client = Client::new(name, pool, login, &self.brokers(), self.timeout);
         client.overload_timeout = OVERLOAD_TIMEOUT;
-        let layout = discover(&client).await?;
+        self.learned.replace(client.discover().await?);
+        let layout = layout_of(&client).await?;
         if known_pool.is_none() {
             let pool = self
                 .pool_of(&tenant)
@@ -232,8 +247,7 @@ fn evict_some(open: &mut HashMap<String, Rc<Session>>) -> bool {
     true
 }
 
-async fn discover(client: &Client) -> Attempt<Layout> {
-    client.discover().await?;
+async fn layout_of(client: &Client) -> Attempt<Layout> {
     match client.name.kind {
         ShardKind::Stream => Layout::of(client).await,
         ShardKind::Cache => Ok(Layout {
@@ -257,20 +271,48 @@ impl Session {
         };
         if unused_for >= STREAM_LIFE {
             self.client.end_idle_streams();
+            self.ready_shards.reset();
         } else if self.refreshed_at.get().elapsed() >= REFRESH_PERIOD {
             self.refreshed_at.set(Instant::now());
-            tokio::task::spawn_local(Rc::clone(self).refresh());
+            // Brokers forward a cache's requests without naming the leader, and nothing tells a group of new shards.
+            let session = Rc::clone(self);
+            tokio::task::spawn_local(async move { session.check_layout().await });
         }
         unused_for < SESSION_LIFE && !self.is_outdated.get()
     }
 
-    /// Brokers forward a cache's requests without naming the leader, and nothing tells a group that its stream was created
-    /// again with more shards.
-    async fn refresh(self: Rc<Self>) {
-        let is_outdated = match discover(&self.client).await {
-            Ok(layout) => layout != self.layout,
-            Err(fault) => !fault.is_transient(),
+    /// Learns the leaders again. Fails, and ends the session, if its token has lapsed or its shards have changed.
+    pub(crate) async fn check_layout(&self) -> Attempt<()> {
+        let check = async {
+            self.client.discover().await?;
+            if layout_of(&self.client).await? != self.layout {
+                let why = format!(
+                    "{} was created again with other shards; send the request again",
+                    self.client.name
+                );
+                return Err(Fault::Refused(Refusal::new(ErrorCode::StaleWidth, why)));
+            }
+            Ok(())
         };
-        self.is_outdated.set(is_outdated);
+        let checked = check.await;
+        if checked.as_ref().is_err_and(|fault| !fault.is_transient()) {
+            self.is_outdated.set(true);
+        }
+        checked
+    }
+
+    /// The problem to answer for a request that has failed, which may be because this session is outdated.
+    pub(crate) async fn explain(&self, problem: Problem) -> Problem {
+        if problem.status == StatusCode::UNAUTHORIZED || problem.has_code(ErrorCode::StaleWidth) {
+            self.is_outdated.set(true);
+        } else if (problem.has_code(ErrorCode::NotFound)
+            || problem.has_code(ErrorCode::InvalidRequest))
+            && problem.status != StatusCode::FAILED_DEPENDENCY
+            && let Err(fault) = self.check_layout().await
+            && fault.has_code(ErrorCode::StaleWidth)
+        {
+            return fault.into();
+        }
+        problem
     }
 }

@@ -81,14 +81,14 @@ def records(cluster, gateway):
     assert not end["records"] and end["next_offset"] >= 4, end
     since = caller.expect(200, "GET", f"{odd}/records?limit=1&from={first['records'][2]['time']}").json()
     assert since["records"] == first["records"][2:]
-    events = islice(gateway.caller().events(f"{odd}/events"), 1, 5)
+    opening, *events = islice(gateway.caller().events(f"{odd}/events"), 5)
     assert [payload_of(json.loads(event["data"])) for event in events] == payloads
     caller.expect(400, "GET", f"{odd}/records?from=500", says="ends at offset")
     trimmer = token_of(cluster, permissions=[*EVERYTHING, "stream.trim:stream:t1/*/*"])
     trim = shell(cluster, "trim", "stream/t1/default/odd%3F%20%C3%A9", "--before=2", "--yes", f"--token={trimmer}")
     assert trim.returncode == 0, trim.stderr
     caller.expect(410, "GET", f"{odd}/records?from=1", says="now begins at offset 2")
-    caller.expect(410, "GET", f"{odd}/events", headers={"Last-Event-ID": "0.1"})
+    caller.expect(410, "GET", f"{odd}/events", headers={"Last-Event-ID": opening["id"]})
 
     # Each way to give a key must choose the shard that the published client does.
     keys = [b"a b+c&d", ALL_BYTES, *(f"k{number}".encode() for number in range(20))]
@@ -114,6 +114,26 @@ def records(cluster, gateway):
     _, event = islice(gateway.caller().events(f"{WIDE}/events?from=latest", start["id"]), 2)
     assert json.loads(event["data"])["payload"] == "while away"
     caller.expect(400, "GET", f"{EVENTS}/events", headers={"Last-Event-ID": start["id"]})
+
+
+def other_shards(cluster, gateway):
+    """A stream is created again with more shards and with fewer, while sessions know its old ones."""
+    path, name = f"{STREAMS}/again", "stream/t1/default/again"
+    reader, publisher, worker = (gateway.caller(token_of(cluster)) for _ in range(3))
+    for shards in (2, 8, 1):
+        cluster.manage("create", name, f"--shards={shards}", "--replicas=1")
+        batch = {"records": [{"key": str(key), "payload": str(key)} for key in range(100)]}
+        if shards != 2:
+            publisher.expect(503, "POST", f"{path}/batch", batch, says="stale_width")
+            reader.expect(503, "GET", f"{path}/events", says="created again")
+        stored = publisher.expect(200, "POST", f"{path}/batch", batch).json()["records"]
+        assert {record["shard"] for record in stored} == set(range(shards))
+        events = gateway.caller(reader.token).events(f"{path}/events")
+        assert len(list(islice(events, 101))) == 101
+        assert worker.ask("POST", f"{path}/groups/g/poll").status in (200, 503)
+        assert worker.expect(200, "POST", f"{path}/groups/g/poll").json()["records"]
+        cluster.manage("remove", name, "--now")
+        assert json.loads(next(events)["data"])["status"] == 404
 
 
 def full_queue(cluster, gateway):
@@ -186,7 +206,8 @@ def caches(cluster, gateway):
     assert shell(cluster, "cache", "add", "cache/t1/default/primary", name, "-8").stdout == "-7\n"
     assert caller.expect(200, "GET", counter).json() == {"value": -7}
     assert "stands at -7" in shell(cluster, "cache", "get", "cache/t1/default/primary", name).stderr
-    caller.expect(400, "POST", counter, b"5", says="?add=N")
+    caller.expect(400, "POST", counter, b"5", says="in the URL")
+    caller.expect(400, "POST", counter, headers={"If-Match": first})
     caller.expect(400, "POST", f"{counter}?add={-(2**63)}")
     put = "cache", "put", "cache/t1/default/primary", "taken", "v", "--if-absent"
     assert [shell(cluster, *put).returncode for _ in range(2)] == [0, 1]
@@ -257,6 +278,16 @@ def stop(cluster, _):
     assert publisher.receive().status == 200 and gateway.process.wait(PATIENCE_S) == 0
 
 
+def lost_seed(cluster, _):
+    seed = cluster.brokers[0]
+    gateway = Gateway(cluster, f"--addr={seed.client} --timeout={PATIENCE_S}s")
+    gateway.caller().expect(200, "GET", WIDE)
+    seed.process.terminate()
+    seed.process.wait(PATIENCE_S)
+    gateway.caller(token_of(cluster)).expect(200, "POST", f"{WIDE}/records", b"")
+    gateway.caller().expect(200, "GET", "/ready")
+
+
 def description(cluster, gateway):
     """Half of the runs use names that exist, so that they get past the 404."""
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{gateway.url}/openapi.json") as answer:
@@ -279,7 +310,7 @@ def description(cluster, gateway):
         print(re.search(r"\d+ generated.*", ran.stdout)[0])
 
 
-PARTS = [manual, records, full_queue, groups, caches, tokens, transport, stop, description]
+PARTS = [manual, records, other_shards, full_queue, groups, caches, tokens, transport, stop, description, lost_seed]
 
 
 def main():

@@ -70,18 +70,34 @@ def buffers(cluster):
             with contextlib.suppress(*BROKEN):
                 caller.send("POST", f"{JOBS}/records", bytes(10 * MIB), {"Content-Length": str(10 * MIB + 1)})
         assert callers[-1].receive().status == 503
+        gateway.caller().expect(200, "POST", f"{JOBS}/records", b"a small one still fits")
         for caller in callers:
             caller.connection.close()
-    with capped(cluster, "unread answers") as gateway:
-        gateway.caller().expect(204, "PUT", f"{STATE}/keys/large", bytes(10 * MIB))
-        callers = [gateway.caller() for _ in range(128)]
-        for caller in callers:
-            caller.send("GET", f"{STATE}/keys/large")
-        until(lambda: gateway.metrics()["buffered_bytes"] > 100 * MIB, "full buffers")
-        answers = [caller.connection.getresponse() for caller in callers]
-        assert {200, 503} <= {answer.status for answer in answers} <= {200, 429, 503}
-        for caller in callers:
-            caller.connection.close()
+    Gateway(cluster).caller().expect(204, "PUT", f"{STATE}/keys/large", bytes(10 * MIB))
+    Gateway(cluster).caller().expect(200, "POST", f"{STREAMS}/large/records", b"x" * 10 * MIB)
+    for method, path in (("GET", f"{STATE}/keys/large"), ("POST", f"{STREAMS}/large/groups/g{{}}/poll")):
+        with capped(cluster, f"unread answers to {method}") as gateway:
+            callers = [gateway.caller() for _ in range(128)]
+            for number, caller in enumerate(callers):
+                caller.send(method, path.format(number))
+            answers = [caller.connection.getresponse() for caller in callers]
+            assert {200, 503} <= {answer.status for answer in answers} <= {200, 429, 503}
+            for caller in callers:
+                caller.connection.close()
+
+
+def many_shards(cluster):
+    """Batches and waiting polls that each reach every shard."""
+    cluster.manage("create", "stream/t1/default/wide", "--shards=4096", "--replicas=1")
+    batch = {"records": [{"key": str(key), "payload": "x" * 100} for key in range(10_000)]}
+    for path, body in (("batch", batch), ("groups/g/poll?wait_ms=1000", None)):
+        with capped(cluster, f"4,096 shards, {path}", "--max-watched-shards=20000") as gateway:
+            callers = [gateway.caller(token_of(cluster)) for _ in range(50)]
+            for caller in callers:
+                caller.send("POST", f"{STREAMS}/wide/{path}", body)
+            statuses = statuses_of(callers)
+            assert set(statuses) == {200, 503}, statuses
+    cluster.manage("remove", "stream/t1/default/wide", "--now")
 
 
 def connections(cluster):
@@ -148,7 +164,7 @@ def many_callers(cluster):
         print(f"{gateway.metrics()['broker_connections']:.0f} connections to brokers")
 
 
-PARTS = [sizes, buffers, connections, waiting, sessions, slow_readers, many_callers]
+PARTS = [sizes, buffers, connections, waiting, sessions, slow_readers, many_callers, many_shards]
 
 
 def main():
@@ -157,6 +173,7 @@ def main():
     with cluster_of(3, sys.argv[1]) as cluster:
         cluster.create("stream", "jobs", 12)
         cluster.create("stream", "idle", 3)
+        cluster.create("stream", "large")
         cluster.create("cache", "state")
         cluster.manage("create", "stream/t1/default/backlog", "--shards=64", "--replicas=1")
         for part in PARTS:

@@ -61,7 +61,7 @@ impl BrokerQueue {
     ) -> Result<Self> {
         let connect = async || {
             let client = plan.client_at(seeds, None, TIMEOUT)?;
-            client.discover().await.map(|()| client)
+            client.discover().await.map(|_| client)
         };
         Ok(Self {
             group: format!("felix-bench-{:016x}", random_u64()),

@@ -77,7 +77,7 @@ impl ClientArgs {
     ) -> Result<T> {
         let client = self.client(name)?;
         let result = match client.discover().await {
-            Ok(()) => work(&client).await,
+            Ok(_) => work(&client).await,
             Err(fault) => Err(lookup_error(fault)),
         };
         client.close().await;

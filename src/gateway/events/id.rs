@@ -1,64 +1,58 @@
 //! The id of an event: the next offset of every shard that is followed, so that any gateway can resume from it.
 //!
-//! The offsets of a stream's shards lie close together, even where they are large. So an id has the first shard's number
-//! and offset, and then each other shard's difference from that offset, all in hexadecimal with dots between them.
+//! It travels with every event and has to fit a header. So it holds the differences between neighbouring shards, which
+//! are small even where offsets are large, as a protobuf message in base64.
 
 use std::fmt;
 use std::ops::Range;
 
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use prost::Message;
+
 use crate::problem::Problem;
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Message)]
 pub(super) struct EventId {
+    #[prost(uint32, tag = "1")]
     first_shard: u32,
-    offsets: Vec<u64>,
+    /// Each shard's offset, less that of the shard before it.
+    #[prost(sint64, repeated, tag = "2")]
+    steps: Vec<i64>,
 }
 
 impl EventId {
-    pub(super) fn new(first_shard: u32, offsets: Vec<u64>) -> Self {
+    pub(super) fn new(first_shard: u32, offsets: &[u64]) -> Self {
+        let before = [0].iter().chain(offsets);
+        let steps = offsets.iter().zip(before);
         Self {
             first_shard,
-            offsets,
+            steps: steps
+                .map(|(offset, before)| offset.wrapping_sub(*before).cast_signed())
+                .collect(),
         }
     }
 
-    /// The id must be one of exactly these shards.
-    pub(super) fn parse(text: &[u8], shards: &Range<u32>) -> Result<Self, Problem> {
-        let parse = || {
-            let mut numbers = str::from_utf8(text).ok()?.split('.');
-            let first_shard = u32::from_str_radix(numbers.next()?, 16).ok()?;
-            let first = u64::from_str_radix(numbers.next()?, 16).ok()?;
-            let others = numbers
-                .map(|number| first.checked_add_signed(i64::from_str_radix(number, 16).ok()?));
-            let offsets = Option::from_iter([Some(first)].into_iter().chain(others))?;
-            Some(Self {
-                first_shard,
-                offsets,
-            })
-        };
-        let id =
-            parse().filter(|id| id.first_shard == shards.start && id.offsets.len() == shards.len());
-        id.ok_or_else(|| Problem::invalid("Last-Event-ID is not the id of an event of these shards; leave it out to begin anew"))
-    }
-
-    pub(super) fn offset(&self, shard: u32) -> u64 {
-        self.offsets[(shard - self.first_shard) as usize]
-    }
-
-    pub(super) fn advance(&mut self, shard: u32, offset: u64) {
-        self.offsets[(shard - self.first_shard) as usize] = offset;
+    /// The offsets in an id, which must be one of exactly these shards.
+    pub(super) fn offsets_in(text: &[u8], shards: &Range<u32>) -> Result<Vec<u64>, Problem> {
+        let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).unwrap_or_default();
+        let id = Self::decode(&bytes[..]).unwrap_or_default();
+        if id.first_shard != shards.start || id.steps.len() != shards.len() {
+            return Err(Problem::invalid(
+                "Last-Event-ID is not the id of an event of these shards; leave it out to begin anew",
+            ));
+        }
+        let offsets = id.steps.into_iter().scan(0_u64, |offset, step| {
+            *offset = offset.wrapping_add_signed(step);
+            Some(*offset)
+        });
+        Ok(offsets.collect())
     }
 }
 
 impl fmt::Display for EventId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let first = self.offsets[0];
-        write!(formatter, "{:x}.{first:x}", self.first_shard)?;
-        for &offset in &self.offsets[1..] {
-            let sign = if offset < first { "-" } else { "" };
-            write!(formatter, ".{sign}{:x}", offset.abs_diff(first))?;
-        }
-        Ok(())
+        formatter.write_str(&BASE64_URL_SAFE_NO_PAD.encode(self.encode_to_vec()))
     }
 }
 
@@ -68,14 +62,31 @@ mod tests {
 
     #[test]
     fn an_id_is_read_back_only_for_its_own_shards() {
-        let id = EventId::new(0, vec![1 << 50, 0, (1 << 50) + 17, i64::MAX as u64]);
-        let text = id.to_string();
-        assert_eq!(EventId::parse(text.as_bytes(), &(0..4)).unwrap(), id);
+        let offsets = [1 << 50, 0, (1 << 50) + 17, i64::MAX as u64];
+        let text = EventId::new(0, &offsets).to_string();
+        assert_eq!(
+            EventId::offsets_in(text.as_bytes(), &(0..4)).unwrap(),
+            offsets
+        );
         for shards in [0..3, 0..5, 1..5] {
-            assert!(EventId::parse(text.as_bytes(), &shards).is_err());
+            assert!(EventId::offsets_in(text.as_bytes(), &shards).is_err());
         }
-        for text in ["", "0", "0.5.-6", "0.5.", "0.5.x"] {
-            assert!(EventId::parse(text.as_bytes(), &(0..2)).is_err(), "{text}");
+        for text in ["", "0", "41", &text[..text.len() - 1]] {
+            assert!(
+                EventId::offsets_in(text.as_bytes(), &(0..4)).is_err(),
+                "{text}"
+            );
         }
+    }
+
+    #[test]
+    fn the_id_of_4096_uneven_shards_leaves_room_for_a_token() {
+        let offsets = (0..4096).map(|shard| (1 << 50) + shard % 2 * 100_000_000);
+        let id = EventId::new(0, &Vec::from_iter(offsets)).to_string();
+        assert!(
+            id.len() < crate::limits::MAX_HEADER_BYTES * 3 / 4,
+            "{}",
+            id.len()
+        );
     }
 }
