@@ -21,7 +21,7 @@ use crate::request::{Call, bounded_list, parse_json};
 use crate::routes::Operation;
 use crate::sessions::Session;
 
-/// More than [`MAX_ITEMS`] receipts take.
+/// Enough for [`MAX_ITEMS`] receipts.
 const MAX_RECEIPTS_BYTES: usize = 1 << 20;
 
 #[derive(Serialize, JsonSchema)]
@@ -222,12 +222,8 @@ pub(crate) async fn settle(operation: Operation, mut call: Call<'_>) -> Result<A
     };
     let settle_shard = async |(shard, claims): (u32, BTreeSet<Claim>)| match verdict {
         Some(verdict) => {
-            member
-                .settle(
-                    shard,
-                    claims.into_iter().map(|claim| (claim, verdict)).collect(),
-                )
-                .await
+            let verdicts = claims.into_iter().map(|claim| (claim, verdict));
+            member.settle(shard, verdicts.collect()).await
         }
         None => extend(member, claims).await,
     };

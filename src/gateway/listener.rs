@@ -24,7 +24,7 @@ use crate::{Gateway, request};
 const BACKLOG: i32 = 16_384;
 /// Connections beyond the limit that are being told so. Further ones wait in the backlog.
 const REFUSED_CONNECTIONS: usize = 256;
-const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The wait for a request's headers. Load balancers keep an idle connection for 60 s, and must be the ones to close it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);

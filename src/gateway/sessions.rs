@@ -26,6 +26,7 @@ use crate::routes::Route;
 const SILENCE: Duration = Duration::from_millis(1500);
 /// A quota or a full queue may last, so the caller is told soon.
 const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(2);
+const DISCOVERY_PAUSE: Duration = Duration::from_millis(250);
 const SWEEP_PERIOD: Duration = Duration::from_secs(1);
 /// After so long without a request, a session gives up its QUIC streams, and after the longer time it ends.
 const STREAM_LIFE: Duration = Duration::from_secs(10);
@@ -182,7 +183,7 @@ impl Sessions {
         let pool = Rc::clone(known_pool.as_ref().unwrap_or(&self.first_pool));
         let mut client = Client::new(name, pool, login, &self.brokers(), self.timeout);
         client.overload_timeout = OVERLOAD_TIMEOUT;
-        self.learned.replace(client.discover().await?);
+        self.learned.replace(self.discover(&client).await?);
         let layout = layout_of(&client).await?;
         if known_pool.is_none() {
             let pool = self
@@ -203,6 +204,23 @@ impl Sessions {
         }))
     }
 
+    /// A caller that is new waits out a restart of the brokers as others do.
+    async fn discover(&self, client: &Client) -> Attempt<Vec<Rc<str>>> {
+        let deadline = Instant::now() + self.timeout;
+        loop {
+            match client.discover().await {
+                Err(fault)
+                    if fault.is_transient()
+                        && !fault.has_code(ErrorCode::Overloaded)
+                        && Instant::now() < deadline =>
+                {
+                    tokio::time::sleep(DISCOVERY_PAUSE).await;
+                }
+                discovered => return discovered,
+            }
+        }
+    }
+
     /// Frees what is no longer used, once in each period.
     pub(crate) async fn sweep(&self) -> ! {
         loop {
@@ -213,12 +231,8 @@ impl Sessions {
                 .retain(|_, opening| Rc::strong_count(opening) > 1);
             let mut open = self.open.borrow_mut();
             open.retain(|_, session| session.sweep());
-            if open
-                .values()
-                .map(|session| session.producers.len())
-                .sum::<usize>()
-                > MAX_PRODUCERS
-            {
+            let producers = open.values().map(|session| session.producers.len());
+            if producers.sum::<usize>() > MAX_PRODUCERS {
                 open.values()
                     .for_each(|session| session.producers.drop_idle());
             }
@@ -234,7 +248,7 @@ impl Sessions {
     }
 }
 
-/// Ends the eighth of the unused sessions that has been so longest. False if all are in use.
+/// Ends an eighth of the unused sessions, those that were used longest ago. False if all are in use.
 fn evict_some(open: &mut HashMap<String, Rc<Session>>) -> bool {
     let unused = open.values().filter(|session| !session.is_in_use());
     let mut times = Vec::from_iter(unused.map(|session| session.used_at.get()));

@@ -231,7 +231,7 @@ def tokens(cluster, _):
         cluster.manage("revoke", "tenant/t1", "--sub=leaver")
 
     # Brokers allow a token 60 s beyond its expiry.
-    for claims, lapse in (({"subject": "leaver"}, revoke), ({"lasts_s": -50}, lambda: None)):
+    for claims, lapse in (({"subject": "leaver"}, revoke), ({"lasts_s": -40}, lambda: None)):
         token = token_of(cluster, **claims)
         kept, worker = gateway.caller(token), gateway.caller(token)
         kept.expect(200, "GET", f"{STATE}/keys/secret")
@@ -280,7 +280,7 @@ def stop(cluster, _):
 
 def lost_seed(cluster, _):
     seed = cluster.brokers[0]
-    gateway = Gateway(cluster, f"--addr={seed.client} --timeout={PATIENCE_S}s")
+    gateway = Gateway(cluster, f"--addr={seed.client}")
     gateway.caller().expect(200, "GET", WIDE)
     seed.process.terminate()
     seed.process.wait(PATIENCE_S)

@@ -123,13 +123,14 @@ def cause_faults(cluster, run):
 
     def leader_of_lock():
         shard = json.loads(cluster.run("cluster", "status", "--shard", "cache/t1/default/locks/0", "--json"))
-        return next(broker for broker in cluster.brokers if broker.node == shard["state"]["leader"]["node"])
+        node = (shard["state"].get("leader") or {}).get("node")
+        return next((broker for broker in cluster.brokers if broker.node == node), None)
 
     let_work()
     # Each broker also leads shards of the queue.
     leader = leader_of_lock()
     leader.process.kill()
-    until(lambda: leader_of_lock() is not leader, "a failover")
+    until(lambda: leader_of_lock() not in (leader, None), "a failover")
     let_work()
     leader.start()
     cluster.run("status", leader.admin, "--caught-up", "--wait", f"--timeout={PATIENCE_S}s")
@@ -173,7 +174,7 @@ def main():
     with cluster_of(3, args.programs, is_patient=False) as cluster, ThreadPoolExecutor(64) as pool:
         cluster.manage("create", "stream/t1/default/jobs", *SETTINGS.split())
         cluster.create("cache", "locks")
-        run = Run([Gateway(cluster, f"--timeout={PATIENCE_S}s") for _ in range(2)], args.jobs)
+        run = Run([Gateway(cluster) for _ in range(2)], args.jobs)
         try:
             others = [pool.submit(task) for task in [run.follow, *[run.work] * WORKERS, *[run.compete] * RIVALS]]
             publishers = [pool.submit(run.publish, number) for number in range(PUBLISHERS)]

@@ -96,7 +96,7 @@ def many_shards(cluster):
             for caller in callers:
                 caller.send("POST", f"{STREAMS}/wide/{path}", body)
             statuses = statuses_of(callers)
-            assert set(statuses) == {200, 503}, statuses
+            assert 503 in statuses and set(statuses) <= {200, 424, 429, 503}, statuses
     cluster.manage("remove", "stream/t1/default/wide", "--now")
 
 

@@ -49,6 +49,8 @@ class Gateway:
     def start(self):
         variables = self.cluster.client_variables()
         del variables["FELIX_AUTH_TOKEN"]
+        # So that a busy host causes no refusal.
+        variables["FELIX_GATEWAY_TIMEOUT"] = f"{PATIENCE_S}s"
         command = [self.cluster.program, "gateway", f"--listen={self.host}:{self.port}", *self.flags]
         with self.log.open("a") as log:
             self.process = subprocess.Popen(command, env=variables, stdout=subprocess.PIPE, stderr=log, text=True)
