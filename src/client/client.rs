@@ -15,7 +15,7 @@ use felix_uring_protocol::wire::client::messages::{
     OwnedKind, ShardOwners, ShardOwnersView, StartAt, Subscribe, Topology, TopologyView,
 };
 use felix_uring_protocol::wire::client::{ErrorCode, Message, RetryClass, encode_message};
-use futures_util::future::select_ok;
+use futures_util::future::{LocalBoxFuture, select_ok};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::de::DeserializeOwned;
 
@@ -53,6 +53,14 @@ pub struct Client {
     brokers: RefCell<BTreeMap<Rc<str>, Option<Rc<Connection>>>>,
     /// The address at which each shard is tried next.
     leaders: RefCell<BTreeMap<u32, Rc<str>>>,
+}
+
+/// An attempt that has failed, with the broker and the token that it used.
+struct Failure {
+    shard: u32,
+    addr: Rc<str>,
+    token_serial: u64,
+    fault: Fault,
 }
 
 /// When the present series of failures began, by the client's clock.
@@ -287,21 +295,42 @@ impl Client {
             let leader = self.leaders.borrow().get(&shard).cloned();
             let addr = leader.unwrap_or_else(|| self.other_than("".into()));
             let token_serial = self.login.current().serial;
-            let fault =
-                match async { attempt(&*self.connection_to_leader(&addr).await?, &outage).await }
-                    .await
-                {
-                    Ok(done) => return Ok(done),
-                    Err(fault) => fault,
-                };
+            let tried = async { attempt(&*self.connection_to_leader(&addr).await?, &outage).await };
+            let fault = match tried.await {
+                Ok(done) => return Ok(done),
+                Err(fault) => fault,
+            };
+            let failure = Failure {
+                shard,
+                addr,
+                token_serial,
+                fault,
+            };
+            self.prepare_retry(failure, &outage, timeout).await?;
+        }
+    }
+
+    /// Chooses the next broker and pauses, or returns the fault if it is final. Boxed, so that it is compiled once and
+    /// takes no room in a request that succeeds.
+    fn prepare_retry<'a>(
+        &'a self,
+        failure: Failure,
+        outage: &'a Outage,
+        mut timeout: Duration,
+    ) -> LocalBoxFuture<'a, Attempt<()>> {
+        let Failure {
+            shard,
+            addr,
+            token_serial,
+            fault,
+        } = failure;
+        Box::pin(async move {
             let since = outage.0.get().unwrap_or_else(|| self.clock.now());
             outage.0.set(Some(since));
             let failed_for = self.clock.since(since);
-            let timeout = if fault.has_code(ErrorCode::Overloaded) {
-                timeout.min(self.overload_timeout)
-            } else {
-                timeout
-            };
+            if fault.has_code(ErrorCode::Overloaded) {
+                timeout = timeout.min(self.overload_timeout);
+            }
             if failed_for >= timeout {
                 return Err(match fault {
                     Fault::Lost(why) => Fault::Lost(format!("shard {shard}: {why}")),
@@ -311,7 +340,7 @@ impl Client {
             if fault.is_about_token() {
                 let renewal = self.login.wait_for_other_than(token_serial);
                 if self.clock.timeout(self.timeout, renewal).await == Some(true) {
-                    continue;
+                    return Ok(());
                 }
             }
             if !fault.is_transient() {
@@ -330,7 +359,8 @@ impl Client {
             tracing::debug!(shard, ?fault, %next, "trying again");
             self.leaders.borrow_mut().insert(shard, next);
             tokio::time::sleep(pause).await;
-        }
+            Ok(())
+        })
     }
 
     /// Any broker names the leader. A random one, since some may be cut off and name an old leader forever.
