@@ -87,7 +87,7 @@ impl Position {
         })
     }
 
-    /// [`Self::resolve`] for a position that must not lie beyond the end.
+    /// The offset of a position that must not lie beyond the end of a shard with these `bounds`.
     pub async fn locate(self, client: &Client, shard: u32, bounds: &Range<u64>) -> Attempt<u64> {
         match self.resolve(client, shard, bounds).await? {
             offset if offset <= bounds.end => Ok(offset),
