@@ -133,6 +133,11 @@ impl LogUse {
         self.live_bytes += bytes as u64 + STORED_OVERHEAD_BYTES;
     }
 
+    /// Counts more bytes of a live value.
+    pub(super) fn grown(&mut self, bytes: u32) {
+        self.live_bytes += u64::from(bytes);
+    }
+
     /// Stops counting the record at `offset` as live.
     pub(super) fn removed(&mut self, offset: u64, bytes: usize) {
         self.live_bytes -= bytes as u64 + STORED_OVERHEAD_BYTES;

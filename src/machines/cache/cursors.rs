@@ -6,6 +6,7 @@ use std::ops::Bound;
 use std::sync::OnceLock;
 
 use bytes::Bytes;
+use felix_uring_protocol::limits::MAX_RECORD_BYTES;
 
 use crate::group::cursor::Cursor;
 
@@ -13,6 +14,8 @@ use crate::group::cursor::Cursor;
 const LARGE_BYTES: usize = 1024;
 /// The memory of one range or failure count.
 const ITEM_BYTES: usize = 32;
+/// The least that one takes in a stored value.
+const STORED_ITEM_BYTES: usize = 6;
 
 #[derive(Debug, Default)]
 pub(super) struct Cursors {
@@ -110,6 +113,14 @@ impl Cursors {
 
     pub(super) fn decoded(&self, name: &str) -> Option<&Cursor> {
         self.decoded.get(name).map(|decoded| &decoded.cursor)
+    }
+
+    /// The least size of the whole value of a group that has updates.
+    pub(super) fn least_bytes(&self, name: &str) -> u32 {
+        let items = self
+            .decoded(name)
+            .map_or(0, |cursor| cursor.progress.items());
+        (items * STORED_ITEM_BYTES).min(MAX_RECORD_BYTES as usize) as u32
     }
 
     pub(super) fn names_after<'a>(&'a self, after: &'a str) -> impl Iterator<Item = &'a str> {

@@ -591,6 +591,12 @@ impl CacheIndex {
                 let before = self.values.insert(first, value.clone());
                 self.resident_bytes += resident_cost(&value);
                 self.resident_bytes -= before.as_ref().map_or(0, resident_cost);
+                // An update that adds to the value is live too. Otherwise a growing value is compacted again and again.
+                if let Some(entry) = self.entries.get_mut(key) {
+                    let added = cursors.least_bytes(key).saturating_sub(entry.value_bytes);
+                    entry.value_bytes += added;
+                    self.log_use.grown(added);
+                }
                 return;
             }
         }

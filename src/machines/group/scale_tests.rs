@@ -101,6 +101,11 @@ fn a_failure_count_is_written_once_however_many_saves_follow() {
                 rig.nack(offset, attempts, HOUR_S);
             }
             rig.pass(250);
+            let log = rig.log.index.log_use();
+            assert!(
+                log.log_bytes() < 2 * log.live_bytes(),
+                "{log:?} would be compacted in vain"
+            );
         }
         rig.log.appended_bytes as u64 / jobs
     });
