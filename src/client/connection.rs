@@ -20,8 +20,8 @@ use crate::{Attempt, Fault, Frames, Login, Pool};
 
 /// Authenticated QUIC streams that are kept for later requests.
 const IDLE_STREAMS: usize = 64;
-/// Calls and producers in flight. Further ones wait in order. They must not wait for QUIC's limit of streams, 128 or more, which
-/// never rises while earlier callers reuse their streams.
+/// Calls and producers in flight. Further ones wait in order. They must not wait for QUIC's limit of streams, 128 or
+/// more, which never rises while earlier callers reuse their streams.
 const CALLS: usize = IDLE_STREAMS;
 
 pub struct Connection {

@@ -116,7 +116,7 @@ async fn serve(
         Err(problem) => return Err(Box::pin(session.explain(problem)).await),
     };
     if route.method.is_safe() {
-        // Unlike a write, a read can be refused after the fact.
+        // Unlike a write, a read can be refused after the fact. This only checks for room; `answer_to` takes it.
         if answer.body().len() >= SMALL_BODY_BYTES {
             gateway.usage.buffered_bytes.take(answer.body().len())?;
         }

@@ -315,7 +315,7 @@ impl Session {
         checked
     }
 
-    /// The problem to answer for a request that has failed, which may be because this session is outdated.
+    /// The problem to answer for a request that has failed, perhaps because the cached shards or token are outdated.
     pub(crate) async fn explain(&self, problem: Problem) -> Problem {
         if problem.status == StatusCode::UNAUTHORIZED || problem.has_code(ErrorCode::StaleWidth) {
             self.is_outdated.set(true);
