@@ -75,6 +75,9 @@ pub(super) struct GatewayArgs {
     /// Open event streams. Each has a connection of its own to each broker
     #[arg(long, env = "FELIX_GATEWAY_MAX_EVENT_STREAMS", value_name = "N", default_value_t = 256, value_parser = count(), help_heading = "Limits")]
     max_event_streams: usize,
+    /// Other connections to each broker, for each tenant. One carries the requests of up to 96 sessions
+    #[arg(long, env = "FELIX_GATEWAY_MAX_BROKER_CONNECTIONS", value_name = "N", default_value_t = 256, value_parser = count(), help_heading = "Limits")]
+    max_broker_connections: usize,
     /// Memory for the bodies of requests and answers
     #[arg(long, env = "FELIX_GATEWAY_MAX_BUFFERED_BYTES", value_name = "SIZE", default_value = "128MiB", value_parser = buffered_bytes, help_heading = "Limits")]
     max_buffered_bytes: usize,
@@ -150,6 +153,7 @@ impl GatewayArgs {
                 polls: self.max_polls,
                 watched_shards: self.max_watched_shards,
                 event_streams: self.max_event_streams,
+                broker_connections: self.max_broker_connections,
                 buffered_bytes: self.max_buffered_bytes,
             },
         })

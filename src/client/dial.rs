@@ -10,14 +10,15 @@ use futures_util::future::select_ok;
 use quinn::{ClientConfig, ConnectionError};
 
 use crate::link::{FIRST_EVENT_STREAMS, Link, stream_window_bytes};
-use crate::{Attempt, Fault, endpoint_for};
+use crate::socket::Sockets;
+use crate::{Attempt, Fault};
 
 const KEEP_ALIVES_IN_A_TIMEOUT: u32 = 6;
 const LONGEST_KEEP_ALIVE: Duration = Duration::from_secs(2);
 const USUAL_WINDOW_BYTES: u32 = 4 << 20;
 const SOCKET_BUFFER_BYTES: usize = USUAL_WINDOW_BYTES as usize;
 
-/// How to connect to brokers.
+/// How to connect to brokers. It and its clones belong to one tokio runtime.
 #[derive(Clone)]
 pub struct Dialler {
     /// It must offer the client protocol's ALPN.
@@ -28,6 +29,7 @@ pub struct Dialler {
     pub idle_timeout: Duration,
     /// What a broker may send before it has been read.
     pub window_bytes: u32,
+    pub sockets: Sockets,
 }
 
 impl Dialler {
@@ -41,6 +43,7 @@ impl Dialler {
             server_name,
             idle_timeout,
             window_bytes: USUAL_WINDOW_BYTES,
+            sockets: Sockets::default(),
         }
     }
 
@@ -65,8 +68,8 @@ impl Dialler {
         let host = HostPort::parse(addr).map_err(|it| lost(&it))?;
         let server_name = self.server_name.as_deref().unwrap_or(host.host());
         let connect = async |remote| {
-            let endpoint =
-                endpoint_for(remote, SOCKET_BUFFER_BYTES).map_err(|error| lost(&error))?;
+            let endpoint = self.sockets.endpoint_for(remote, SOCKET_BUFFER_BYTES);
+            let endpoint = endpoint.map_err(|error| lost(&error))?;
             let connecting = endpoint.connect_with(self.config()?, remote, server_name);
             match connecting.map_err(Fault::failed)?.await {
                 Ok(quic) => Ok(Ok(quic)),

@@ -48,4 +48,4 @@ pub use position::Position;
 pub use producer::{Parcel, Producer, Unstored};
 pub use reader::{Cursor, Reader, Sink, Start};
 pub use record::{Record, format_time_us};
-pub use socket::{any_local, endpoint_for, transport_config};
+pub use socket::{Sockets, any_local, endpoint_for, transport_config};

@@ -17,8 +17,6 @@ use crate::{Attempt, Dialler, Fault};
 
 /// The streams on each connection of a shared pool. A broker allows at least 128, but renews that limit only in steps.
 const STREAMS_PER_LINK: usize = 96;
-/// The connections of a shared pool to one broker.
-const MAX_LINKS: usize = 256;
 
 /// A handshake goes on while nobody waits for it, and all who need it share it.
 struct Dial {
@@ -60,24 +58,27 @@ impl Slot {
 pub struct Pool {
     dialler: Dialler,
     streams_per_link: usize,
+    /// To each broker.
+    max_links: usize,
     links: RefCell<BTreeMap<Rc<str>, Vec<Slot>>>,
 }
 
 impl Pool {
     /// One connection to each broker, for one client. Only such a pool can carry subscriptions.
     pub fn exclusive(dialler: Dialler) -> Rc<Self> {
-        Self::new(dialler, usize::MAX)
+        Self::new(dialler, usize::MAX, 1)
     }
 
-    /// As many connections as the streams of many clients need.
-    pub fn shared(dialler: Dialler) -> Rc<Self> {
-        Self::new(dialler, STREAMS_PER_LINK)
+    /// As many connections as the streams of many clients need, up to `max_links` to each broker.
+    pub fn shared(dialler: Dialler, max_links: usize) -> Rc<Self> {
+        Self::new(dialler, STREAMS_PER_LINK, max_links)
     }
 
-    fn new(dialler: Dialler, streams_per_link: usize) -> Rc<Self> {
+    fn new(dialler: Dialler, streams_per_link: usize, max_links: usize) -> Rc<Self> {
         Rc::new(Self {
             dialler,
             streams_per_link,
+            max_links,
             links: RefCell::default(),
         })
     }
@@ -96,9 +97,11 @@ impl Pool {
             links.remove(at);
         }
         links.retain(|link| !link.has_ended());
-        if links.len() >= MAX_LINKS {
+        if links.len() >= self.max_links {
             let why = format!(
-                "all {MAX_LINKS} connections to {addr} carry {STREAMS_PER_LINK} requests; send fewer at once"
+                "all {} connections to {addr} carry {STREAMS_PER_LINK} QUIC streams; use fewer tokens at once, \
+                 or raise the gateway's --max-broker-connections",
+                self.max_links
             );
             return Err(Fault::Refused(Refusal::new(ErrorCode::Overloaded, why)));
         }

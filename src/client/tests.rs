@@ -1,6 +1,7 @@
 //! The client against a scripted broker on loopback, which loses answers and connections at chosen requests.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +30,8 @@ type Requests = Rc<RefCell<Vec<ToBroker>>>;
 struct Broker {
     addr: String,
     dialler: Dialler,
-    connections: Rc<Cell<usize>>,
+    /// The client's port of each connection so far.
+    ports: Rc<RefCell<Vec<u16>>>,
 }
 
 impl Broker {
@@ -53,13 +55,13 @@ impl Broker {
         let broker = Self {
             addr: endpoint.local_addr().unwrap().to_string(),
             dialler: Dialler::new(Arc::new(tls), Some("localhost".into()), FOREVER),
-            connections: Rc::default(),
+            ports: Rc::default(),
         };
-        let connections = Rc::clone(&broker.connections);
+        let ports = Rc::clone(&broker.ports);
         let script: Rc<Script> = Rc::new(script);
         spawn_local(async move {
             while let Some(incoming) = endpoint.accept().await {
-                connections.update(|count| count + 1);
+                ports.borrow_mut().push(incoming.remote_address().port());
                 spawn_local(serve_connection(incoming, Rc::clone(&script)));
             }
         });
@@ -154,7 +156,7 @@ fn clients_share_connections_but_each_request_has_its_own_token() {
             ToBroker::Request(Request::CacheGet(get)) if get.key == token => done(),
             _ => refusal(ErrorCode::Forbidden),
         });
-        let pool = Pool::shared(broker.dialler.clone());
+        let pool = Pool::shared(broker.dialler.clone(), 3);
         // The broker allows 100 streams on a connection.
         let tokens = Vec::from_iter((0..250).map(|number| number.to_string()));
         let clients = Vec::from_iter(
@@ -169,9 +171,26 @@ fn clients_share_connections_but_each_request_has_its_own_token() {
             let answers = join_all(clients.iter().zip(&tokens).map(ask)).await;
             assert!(answers.iter().all(Result::is_ok));
         }
-        assert_eq!((broker.connections.get(), pool.close_unused()), (3, 3));
+        assert_eq!((broker.ports.borrow().len(), pool.close_unused()), (3, 3));
         clients.iter().for_each(Client::end_idle_streams);
         assert_eq!(pool.close_unused(), 1);
+    });
+}
+
+#[test]
+fn the_connections_of_a_dialler_share_few_sockets() {
+    run(async {
+        let broker = Broker::start(|_, _| done());
+        let clients = Vec::from_iter((0..3 * socket::MAX_SOCKETS).map(|_| broker.client()));
+        let ask = async |client: &Client| client.call::<CacheOk>(0, &get(client, "k")).await;
+        assert!(
+            join_all(clients.iter().map(ask))
+                .await
+                .iter()
+                .all(Result::is_ok)
+        );
+        let ports = BTreeSet::from_iter(broker.ports.take());
+        assert_eq!(ports.len(), socket::MAX_SOCKETS);
     });
 }
 

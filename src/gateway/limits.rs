@@ -22,6 +22,8 @@ pub struct Limits {
     /// In which the sessions of groups wait for work.
     pub watched_shards: usize,
     pub event_streams: usize,
+    /// For each tenant and broker, beside those of event streams.
+    pub broker_connections: usize,
     /// Of the bodies of requests and answers.
     pub buffered_bytes: usize,
 }

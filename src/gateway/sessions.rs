@@ -97,6 +97,7 @@ pub(crate) struct Sessions {
     dialler: Dialler,
     timeout: Duration,
     limit: usize,
+    max_links: usize,
     open: RefCell<HashMap<String, Rc<Session>>>,
     opening: RefCell<HashMap<String, Opening>>,
     /// Checks the first token of a tenant, so that made-up tenants cause no connections.
@@ -119,10 +120,11 @@ impl Sessions {
                 .map(|addr| addr.as_str().into())
                 .collect(),
             learned: RefCell::default(),
-            first_pool: Pool::shared(dialler.clone()),
+            first_pool: Pool::shared(dialler.clone(), config.limits.broker_connections),
             dialler,
             timeout: config.timeout,
             limit: config.limits.sessions,
+            max_links: config.limits.broker_connections,
             open: RefCell::default(),
             opening: RefCell::default(),
             pools: RefCell::default(),
@@ -188,7 +190,7 @@ impl Sessions {
         if known_pool.is_none() {
             let pool = self
                 .pool_of(&tenant)
-                .unwrap_or_else(|| Pool::shared(self.dialler.clone()));
+                .unwrap_or_else(|| Pool::shared(self.dialler.clone(), self.max_links));
             self.pools.borrow_mut().insert(tenant, Rc::downgrade(&pool));
             client = client.through(pool);
         }

@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
 """Tries each limit of the gateway at ten times its size under a cap on memory, and 5,000 callers with a token each.
 
-tests/acceptance/gateway_limits.py DIRECTORY_OF_THE_PROGRAMS [PART...]
+tests/acceptance/gateway_limits.py DIRECTORY_OF_THE_PROGRAMS [--defaults] [PART...]
+
+Limits that count are lowered, so that a run is short. --defaults leaves them as they are.
 """
 
 import contextlib
@@ -20,6 +22,7 @@ MIB = 1 << 20
 DATA_BYTES = 1536 * MIB
 PEAK_MIB = 512
 CALLERS = 5000
+AT_DEFAULTS = "--defaults" in sys.argv
 
 
 @contextlib.contextmanager
@@ -86,13 +89,19 @@ def buffers(cluster):
                 caller.connection.close()
 
 
+def limit_of(flag, lowered, default):
+    """The size of a limit in this run, and the flag that sets it."""
+    return (default, "") if AT_DEFAULTS else (lowered, f"--{flag}={lowered}")
+
+
 def many_shards(cluster):
     """Batches and waiting polls that each reach every shard."""
+    limit, flags = limit_of("max-watched-shards", 20_000, 100_000)
     cluster.manage("create", "stream/t1/default/wide", "--shards=4096", "--replicas=1")
     batch = {"records": [{"key": str(key), "payload": "x" * 100} for key in range(10_000)]}
     for path, body in (("batch", batch), ("groups/g/poll?wait_ms=1000", None)):
-        with capped(cluster, f"4,096 shards, {path}", "--max-watched-shards=20000") as gateway:
-            callers = [gateway.caller(token_of(cluster)) for _ in range(50)]
+        with capped(cluster, f"4,096 shards, {path}", flags) as gateway:
+            callers = [gateway.caller(token_of(cluster)) for _ in range(10 * limit // 4096 + 1)]
             for caller in callers:
                 caller.send("POST", f"{STREAMS}/wide/{path}", body)
             statuses = statuses_of(callers)
@@ -101,40 +110,94 @@ def many_shards(cluster):
 
 
 def connections(cluster):
-    with capped(cluster, "connections", "--max-connections=100") as gateway:
-        callers = [gateway.caller() for _ in range(1000)]
-        statuses = Counter(caller.ask("GET", JOBS).status for caller in callers)
-        assert statuses == {200: 100, 503: 900}, statuses
+    limit, flags = limit_of("max-connections", 100, 10_000)
+    with capped(cluster, "connections", flags) as gateway:
+        callers = [gateway.caller() for _ in range(limit)]
+        for _ in range(9):
+            # Again and again, so that none is closed for being idle.
+            for caller in callers:
+                caller.expect(200, "GET", JOBS)
+            for _ in range(limit):
+                gateway.caller().expect(503, "GET", JOBS, says="--max-connections")
         for caller in callers:
             caller.connection.close()
 
 
-def waiting(cluster):
-    with capped(cluster, "polls and event streams", "--max-polls=100 --max-event-streams=10") as gateway:
-        workers = [gateway.caller() for _ in range(1000)]
+def polls(cluster):
+    limit, flags = limit_of("max-polls", 100, 8000)
+    path = f"{STREAMS}/idle/groups/g/poll?wait_ms=60000"
+    with capped(cluster, "polls", flags) as gateway:
+        workers = [gateway.caller() for _ in range(limit)]
         for worker in workers:
-            worker.send("POST", f"{STREAMS}/idle/groups/g/poll?wait_ms=60000")
-        until(lambda: gateway.metrics()["polls"] == 100, "waiting polls")
-        gateway.caller().expect(503, "POST", f"{STREAMS}/idle/groups/g/poll", says="--max-polls")
-        readers = [gateway.caller() for _ in range(100)]
+            worker.send("POST", path)
+        until(lambda: gateway.metrics()["polls"] == limit, "waiting polls")
+        late = gateway.caller()
+        for _ in range(9 * limit):
+            late.expect(503, "POST", path, says="--max-polls")
+        for worker in workers:
+            worker.connection.close()
+        until(lambda: not gateway.metrics()["polls"], "the end of the polls")
+
+
+def event_streams(cluster):
+    """At the default, since each has connections of its own."""
+    with capped(cluster, "event streams") as gateway:
+        readers = [gateway.caller() for _ in range(2560)]
         for reader in readers:
             reader.send("GET", f"{STREAMS}/idle/events")
         answers = [reader.connection.getresponse() for reader in readers]
-        assert Counter(answer.status for answer in answers) == {200: 10, 503: 90}
-        for holder in workers + readers:
-            holder.connection.close()
-        until(lambda: not (metrics := gateway.metrics())["polls"] + metrics["event_streams"], "the end of both")
+        statuses = Counter(answer.status for answer in answers)
+        assert statuses == {200: 256, 503: 2304}, statuses
+        for reader in readers:
+            reader.connection.close()
+        until(lambda: not gateway.metrics()["event_streams"], "the end of the event streams")
 
 
 def sessions(cluster):
-    with capped(cluster, "sessions", "--max-sessions=100") as gateway:
+    limit, flags = limit_of("max-sessions", 100, 10_000)
+    with capped(cluster, "sessions", flags) as gateway:
         caller = gateway.caller()
-        for number in range(1000):
+        for number in range(10 * limit):
             caller.token = token_of(cluster)
             caller.expect(200, "POST", f"{STATE}/counters/sessions")
             caller.expect(401, "GET", f"/v1/cache/stranger-{number}/default/state/keys/k")
         metrics = gateway.metrics()
-        assert metrics["sessions"] <= 100 and metrics["broker_connections"] <= 20, metrics
+        assert metrics["sessions"] <= limit and metrics["broker_connections"] <= limit / 5, metrics
+
+
+def broker_connections(cluster):
+    """Ten times the tokens that two connections carry. Whoever is refused has changed nothing."""
+    counter = f"{STATE}/counters/admitted"
+    with capped(cluster, "connections to brokers", "--max-broker-connections=2") as gateway:
+        gateway.caller().expect(200, "POST", counter)
+        callers = [gateway.caller(token_of(cluster)) for _ in range(10 * 2 * 96)]
+        for caller in callers:
+            caller.send("POST", counter)
+        answers = [caller.receive() for caller in callers]
+        refusals = [answer for answer in answers if answer.status != 200]
+        assert refusals
+        for refusal in refusals:
+            assert refusal.status == 429 and b"--max-broker-connections" in refusal.body, refusal
+        # Beside the tenant's pool, there is one that checks first tokens.
+        assert gateway.metrics()["broker_connections"] <= 2 * 2 * 3
+        added = Gateway(cluster).caller().expect(200, "GET", counter).json()["value"]
+        assert added == 1 + len(answers) - len(refusals)
+
+
+@contextlib.contextmanager
+def timeouts(cluster):
+    """Callers that stop before their headers, in their body, and in their answer. Other parts run while they wait."""
+    with capped(cluster, "stalled callers") as gateway:
+        gateway.caller().expect(204, "PUT", f"{STATE}/keys/unread", bytes(10 * MIB))
+        silent, unfinished, unread = (gateway.caller() for _ in range(3))
+        silent.connection.connect()
+        unfinished.send("POST", f"{JOBS}/records", b"half", {"Content-Length": "8"})
+        unread.send("GET", f"{STATE}/keys/unread")
+        yield
+        assert unfinished.receive().status == 408
+        assert silent.connection.sock.recv(1) == b""
+        until(lambda: gateway.metrics()["connections"] == 1, "the end of a connection that reads nothing")
+        assert gateway.metrics()["buffered_bytes"] == 0
 
 
 def slow_readers(cluster):
@@ -164,7 +227,18 @@ def many_callers(cluster):
         print(f"{gateway.metrics()['broker_connections']:.0f} connections to brokers")
 
 
-PARTS = [sizes, buffers, connections, waiting, sessions, slow_readers, many_callers, many_shards]
+PARTS = [
+    sizes,
+    buffers,
+    connections,
+    polls,
+    event_streams,
+    sessions,
+    broker_connections,
+    slow_readers,
+    many_callers,
+    many_shards,
+]
 
 
 def main():
@@ -176,8 +250,9 @@ def main():
         cluster.create("stream", "large")
         cluster.create("cache", "state")
         cluster.manage("create", "stream/t1/default/backlog", "--shards=64", "--replicas=1")
-        for part in PARTS:
-            if part.__name__ in sys.argv[2:] or not sys.argv[2:]:
+        chosen = [part for part in PARTS if part.__name__ in sys.argv]
+        with contextlib.nullcontext() if chosen else timeouts(cluster):
+            for part in chosen or PARTS:
                 part(cluster)
     print("ok")
 
