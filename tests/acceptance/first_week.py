@@ -1,11 +1,10 @@
 #!/usr/bin/env python3
-"""Runs the Python examples of docs/clients.md in the situations for which the page gives them.
-
-The parts on errors also run the worker of docs/groups.md.
+"""Runs the Python examples of docs/clients.md and docs/python.md, and the worker of docs/groups.md, in the situations
+for which the pages give them.
 
 tests/acceptance/first_week.py DIRECTORY_OF_THE_PROGRAMS [PART...]
 
-It needs the published Python client, and etcd on the PATH. run.sh runs the page's first example.
+It needs the published Python client, and etcd on the PATH. run.sh runs the first example of docs/clients.md.
 """
 
 import contextlib
@@ -25,10 +24,16 @@ from local import PATIENCE_S, ROOT, local, publish_keyed, until
 EVENTS, WIDE = "stream/t1/default/events", "stream/t1/default/sharded"
 SHARDS = 6
 PREAMBLE = """\
+import asyncio
+import queue_example
 from examples import *
 EVENTS, WIDE, JOBS, CACHE = (("t1", "default", name) for name in ("events", "sharded", "jobs", "primary"))
 def show(record):
     print(bytes(record.payload).decode())
+def work(scope):
+    queue_example.JOBS, queue_example.GROUP = scope, "g"
+    queue_example.handle = lambda shard, job: show(job)
+    queue_example.work()
 if __name__ == "__main__":
 """
 
@@ -165,11 +170,7 @@ def timeouts(c):
 def interrupt(c):
     """Ctrl-C ends each loop while it waits on a quiet stream."""
     (record,) = publish(c, EVENTS, 0, 1)
-    for loop in (
-        "for event in follow(connect(), EVENTS): show(event)",
-        "for item in records(EVENTS): show(item.event)",
-        "work(EVENTS, 'g', show)",
-    ):
+    for loop in ("for item in records(EVENTS): show(item.event)", "work(EVENTS)"):
         # A shell's background job inherits SIGINT as ignored.
         body = f"""
             import signal
@@ -199,7 +200,7 @@ def addresses(c):
     entry_broker = take_over_brokers(c)
     with (
         program(c, "for item in records(WIDE): show(item.event)") as subscriber,
-        program(c, "work(WIDE, 'g', show)") as worker,
+        program(c, "work(WIDE)") as worker,
         program(c, watch) as watcher,
     ):
 
@@ -221,7 +222,7 @@ def failover(c):
     """A broker dies while it leads shards that have delivered nothing, and no record is skipped."""
     with (
         program(c, "for item in records(WIDE): show(item.event)") as subscriber,
-        program(c, "work(WIDE, 'g', show)") as worker,
+        program(c, "work(WIDE)") as worker,
     ):
         assert publish(c, WIDE, 0, 1) == read_lines(subscriber, 1) == read_lines(worker, 1)
         leaders = [c.replaceable_leader(f"{WIDE}/{shard}") for shard in range(SHARDS)]
@@ -235,14 +236,39 @@ def failover(c):
             missing.discard(next_line(worker))
 
 
+def keys(c):
+    """Keyed publishes go on when the client's entry broker dies, and each key's records keep their order."""
+    body = """
+        client = connect()
+        for step in range(3):
+            for key in range(20):
+                publish_with_key(client, WIDE, b"%d" % key, b"%d %d" % (key, step))
+            print("published")
+            sys.stdin.readline()
+    """
+    with program(c, body) as publisher:
+        assert next_line(publisher) == "published"
+        leaders = [c.replaceable_leader(f"{WIDE}/{shard}") for shard in range(SHARDS)]
+        assert c.facts["nodes"][0] in leaders
+        os.kill(c.facts["nodes"][0]["pid"], signal.SIGKILL)
+        publisher.stdin.close()
+        assert read_lines(publisher, 2) == ["published"] * 2
+    # A retry may store a record twice.
+    stored = list(dict.fromkeys(c.run(f"felix-uring consume {WIDE}").decode().splitlines()))
+    for key in range(20):
+        assert [it for it in stored if it.startswith(f"{key} ")] == [f"{key} {step}" for step in range(3)], stored
+
+
+def caches(c):
+    """A value and a counter are written and read."""
+    with program(c, "for order in 'ab': print(mark_paid(connect(), order))") as writer:
+        assert read_lines(writer, 2) == ["(b'paid', 1)", "(b'paid', 2)"]
+
+
 def redirects(c):
     """The loops outlast the errors to which the client gives no class, among them its limit of three redirects."""
     entry_broker = chain_redirects(c, "jobs")
-    loops = [
-        "for item in records(JOBS): show(item.event)",
-        "work(JOBS, 'g', show)",
-        "import queue_example; queue_example.work()",
-    ]
+    loops = ["for item in records(JOBS): show(item.event)", "work(JOBS)"]
     with contextlib.ExitStack() as stack:
         readers = [stack.enter_context(program(c, loop, stderr=subprocess.STDOUT)) for loop in loops]
         for reader in readers:
@@ -261,26 +287,29 @@ def refusals(c):
     """An error that no retry can cure ends each loop."""
     for loop in (
         "next(records(EVENTS))",
-        "work(EVENTS, 'g', show)",
+        "work(EVENTS)",
         "next(changes(CACHE, felix.CacheWatchFilter.key('k')))",
-        "import queue_example; queue_example.work()",
+        "publish_with_key(connect(), EVENTS, b'k', b'v')",
     ):
         with program(c, f"os.environ['FELIX_AUTH_TOKEN'] = 'not.a.token'; {loop}", stderr=subprocess.PIPE) as reader:
             _, errors = reader.communicate(timeout=PATIENCE_S)
             assert reader.returncode == 1 and b"AuthError" in errors, errors
 
 
-PARTS = {part.__name__: part for part in (processes, timeouts, interrupt, addresses, failover, redirects, refusals)}
+PARTS = {
+    part.__name__: part
+    for part in (processes, timeouts, interrupt, addresses, failover, keys, caches, redirects, refusals)
+}
 
 
 def main(programs, *parts):
-    _, *examples = python_blocks("clients.md")
+    _, *examples = python_blocks("clients.md") + python_blocks("python.md")
     for name in parts or PARTS:
         with local(programs) as c:
             (c.work / "examples.py").write_text("\n".join(examples))
             (c.work / "queue_example.py").write_text(python_blocks("groups.md")[0])
             nodes = 5 if name == "redirects" else 3
-            catalog = "etcd" if name == "failover" else "file"
+            catalog = "etcd" if name in ("failover", "keys") else "file"
             c.up(f"--nodes {nodes} --shards {SHARDS} --catalog {catalog}")
             PARTS[name](c)
         print(f"ok: {name}", flush=True)
