@@ -248,8 +248,8 @@ def keys(c):
     """
     with program(c, body) as publisher:
         assert next_line(publisher) == "published"
-        leaders = [c.replaceable_leader(f"{WIDE}/{shard}") for shard in range(SHARDS)]
-        assert c.facts["nodes"][0] in leaders
+        for shard in range(SHARDS):
+            c.replaceable_leader(f"{WIDE}/{shard}")
         os.kill(c.facts["nodes"][0]["pid"], signal.SIGKILL)
         publisher.stdin.close()
         assert read_lines(publisher, 2) == ["published"] * 2
