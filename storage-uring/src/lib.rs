@@ -125,4 +125,4 @@ pub use recovery::{
 };
 #[cfg(feature = "runtime")]
 pub use shard_executor::Signal;
-pub use stats::{ScrubStatus, Shortage, StorageStats};
+pub use stats::{QueueWaits, ScrubStatus, Shortage, StorageStats};

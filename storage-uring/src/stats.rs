@@ -1,5 +1,7 @@
 //! Statistics of one core's storage, for metrics and `/status`.
 
+use std::time::Duration;
+
 use crate::machine::MachineStats;
 
 /// Counters and gauges of one core's storage.
@@ -49,6 +51,8 @@ pub struct StorageStats {
     pub read_failures: u64,
     /// The number of disk reads in flight.
     pub active_reads: u64,
+    /// How long operations have waited before they went to the device.
+    pub waits: QueueWaits,
     /// Logs open on this core.
     pub logs: u64,
     /// Entries in the offset indexes of the open logs.
@@ -57,6 +61,15 @@ pub struct StorageStats {
     pub failure: Option<String>,
     /// All logs if the core log has failed; otherwise those that recovery refused or in which a read found damage.
     pub failed_logs: Vec<String>,
+}
+
+/// The time that disk operations have waited, summed over the operations, by the bound that held them back.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct QueueWaits {
+    /// For room within `StorageConfig::queue_depth`.
+    pub depth: Duration,
+    /// For the core's share of the device's own queue.
+    pub device: Duration,
 }
 
 /// What keeps a core from creating another segment.

@@ -232,6 +232,11 @@ impl<H: Host> EventLoop<H> {
         m.storage_commit_us_max.set(commits.commit_us_max);
         m.storage_reads.set_total(stats.reads);
         m.storage_read_failures.set_total(stats.read_failures);
+        let depth_wait = stats.waits.depth + self.cx.depth_wait_of_reads();
+        m.storage_depth_wait_us
+            .set_total(depth_wait.as_micros() as u64);
+        m.storage_device_wait_us
+            .set_total(stats.waits.device.as_micros() as u64);
         let damaged = self.cx.storage.scrub_status().damaged_segments.len() as u64;
         // Alerts on this gauge must fire before anybody knows which logs a damaged segment concerns.
         m.storage_failed_logs
@@ -243,6 +248,7 @@ impl<H: Host> EventLoop<H> {
 
     fn storage_snapshot(&self) -> StorageSnapshot {
         let stats = self.cx.storage.stats();
+        let seconds = |micros: u64| Some(micros as f64 / 1e6);
         StorageSnapshot {
             commits: stats.machine.commits,
             records: stats.machine.records,
@@ -254,6 +260,8 @@ impl<H: Host> EventLoop<H> {
             segments: stats.segments_made,
             unflushed_bytes: 0,
             queue_depth: self.cx.storage.queue_depth() as u64,
+            queue_depth_wait_s: seconds(self.cx.metrics.storage_depth_wait_us.get()),
+            device_queue_wait_s: seconds(self.cx.metrics.storage_device_wait_us.get()),
             failure: stats.failure,
             // `/status` takes it from the metrics, which are newer.
             busy_s: 0.0,

@@ -217,6 +217,8 @@ metrics! {
         gauge_max storage_commit_us_max "storage_commit_longest_microseconds" "Longest time between a commit's write and its durability since the broker started.";
         counter storage_reads "storage_reads_total" "Reads that had to go to the disk.";
         counter storage_read_failures "storage_read_failures_total" "Disk reads that failed, even if the request could still be answered.";
+        counter_per_core storage_depth_wait_us "storage_queue_depth_wait_seconds_total" "Time that disk operations waited because of queue-depth, summed over the operations. Its rate is the mean number that wait.";
+        counter_per_core storage_device_wait_us "storage_device_queue_wait_seconds_total" "Time that reads waited for room in the disk's own queue (nr_requests), summed over the reads. A greater queue-depth does not shorten it.";
         gauge_per_core storage_queued_bytes "storage_queued_bytes" "Bytes waiting for a commit.";
         gauge_min storage_free_bytes "storage_free_bytes" "Free bytes of the fullest data disk.";
         gauge storage_failed_logs "storage_failed_logs" "Logs that are damaged, or halted by a storage failure until the next start.";

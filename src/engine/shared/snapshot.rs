@@ -120,6 +120,11 @@ pub struct StorageSnapshot {
     pub unflushed_bytes: u64,
     /// The most operations that the storage ring has in flight.
     pub queue_depth: u64,
+    /// Seconds that disk operations have waited because of `queue_depth`, summed over the operations. Absent before
+    /// release 0.8.0, as is the next field.
+    pub queue_depth_wait_s: Option<f64>,
+    /// The same for reads that waited for room in the disk's own queue.
+    pub device_queue_wait_s: Option<f64>,
     /// Seconds for which the disk has had work.
     pub busy_s: f64,
     /// Why the core's log failed: it takes no writes until the next start.

@@ -594,6 +594,7 @@ impl Core {
             read_failures: self.read_failures,
             read_bytes: self.read_bytes,
             active_reads: self.reads_in_flight.len() as u64,
+            waits: self.ring.waits,
             logs: self.machine.log_count() as u64,
             index_entries: 0,
             failure: self.machine.failure().map(str::to_owned),

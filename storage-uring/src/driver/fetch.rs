@@ -62,7 +62,11 @@ pub(super) async fn fetch_located(
         let room = shared.core.borrow().ring.room_for_reads();
         let together;
         (together, left) = left.split_at(room.clamp(1, left.len()));
+        let wait = (!left.is_empty()).then(|| shared.core.borrow().ring.start_wait_for_room());
         let results = join_all(together.iter().map(fetch_one)).await;
+        if let Some(wait) = wait {
+            shared.core.borrow_mut().ring.finish_wait(wait);
+        }
         for (wanted, bytes) in together.iter().zip(results) {
             walk.on_fetched(*wanted, &bytes?);
         }

@@ -12,6 +12,7 @@ use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::rc::Rc;
 use std::task::{Poll, Waker};
+use std::time::Instant;
 
 use io_uring::{opcode, squeue, types};
 use shard_executor::rt::IoQueue;
@@ -20,6 +21,7 @@ use super::device_queue::ReadShare;
 use crate::faults::{FaultOp, FaultState};
 use crate::machine::{Action, IoId};
 use crate::slab::Draft;
+use crate::stats::QueueWaits;
 
 /// The most entries of an io_uring. The index of an operation therefore fits its tag.
 const MAX_DEPTH: u32 = 32_768;
@@ -91,6 +93,26 @@ pub(super) struct Done {
     pub result: i32,
 }
 
+/// The bound that holds an operation back.
+#[derive(Clone, Copy)]
+enum Bound {
+    Depth,
+    Device,
+}
+
+/// A wait for room. Only an operation that waits has one, so the others cost no clock read.
+pub(super) struct Wait {
+    bound: Bound,
+    since: Instant,
+}
+
+impl Wait {
+    fn start(bound: Bound) -> Self {
+        let since = Instant::now();
+        Self { bound, since }
+    }
+}
+
 /// The operations that are in the kernel or waiting to be submitted.
 pub(super) struct Ring {
     pub queue: Rc<IoQueue>,
@@ -98,7 +120,8 @@ pub(super) struct Ring {
     eventfd: OwnedFd,
     ops: Vec<Option<Op>>,
     free: Vec<usize>,
-    backlog: VecDeque<Op>,
+    backlog: VecDeque<(Op, Wait)>,
+    pub waits: QueueWaits,
     in_kernel: usize,
     /// The most operations that may be in the kernel at once.
     pub depth: usize,
@@ -124,6 +147,7 @@ impl Ring {
             ops: Vec::with_capacity(depth),
             free: Vec::with_capacity(depth),
             backlog: VecDeque::new(),
+            waits: QueueWaits::default(),
             in_kernel: 0,
             depth,
             read_share,
@@ -146,9 +170,15 @@ impl Ring {
                 Op::Read(_) => self.backlog.len(),
                 Op::Write { .. } | Op::Flush { .. } => self
                     .backlog
-                    .partition_point(|it| !matches!(it, Op::Read(_))),
+                    .partition_point(|(op, _)| !matches!(op, Op::Read(_))),
             };
-            self.backlog.insert(at, op);
+            // Below the depth, only the device's queue keeps this read, or those before it, from starting.
+            let bound = if self.in_kernel < self.depth {
+                Bound::Device
+            } else {
+                Bound::Depth
+            };
+            self.backlog.insert(at, (op, Wait::start(bound)));
             return;
         }
         self.start(op);
@@ -206,6 +236,23 @@ impl Ring {
         most.saturating_sub(self.in_kernel + self.backlog.len())
     }
 
+    /// Starts the wait of a reader that has more to read than `room_for_reads` allows.
+    pub(super) fn start_wait_for_room(&self) -> Wait {
+        if self.read_share.requests <= self.depth / 2 {
+            Wait::start(Bound::Device)
+        } else {
+            Wait::start(Bound::Depth)
+        }
+    }
+
+    pub(super) fn finish_wait(&mut self, wait: Wait) {
+        let total = match wait.bound {
+            Bound::Depth => &mut self.waits.depth,
+            Bound::Device => &mut self.waits.device,
+        };
+        *total += wait.since.elapsed();
+    }
+
     /// Whether `submit` has operations to hand over. The backlog does not count.
     pub(super) fn has_unsubmitted(&self) -> bool {
         !self.unsubmitted.is_empty()
@@ -234,9 +281,13 @@ impl Ring {
                 out.push(Done { op, result });
             }
         }
-        while self.backlog.front().is_some_and(|op| self.has_room_for(op))
-            && let Some(op) = self.backlog.pop_front()
+        while self
+            .backlog
+            .front()
+            .is_some_and(|(op, _)| self.has_room_for(op))
+            && let Some((op, wait)) = self.backlog.pop_front()
         {
+            self.finish_wait(wait);
             self.start(op);
         }
     }
@@ -273,5 +324,54 @@ impl Drop for Ring {
             self.reap(&mut done);
             done.clear();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use shard_executor::rt::{CoreSpec, spawn_core};
+
+    use super::*;
+    use crate::format::ALIGN;
+    use crate::slab::SlabWriter;
+
+    /// Whether anything waited for the depth, and for the device, when four reads came at once.
+    fn waits_of_four_reads(depth: u32, requests: usize) -> (bool, bool) {
+        let core = spawn_core(CoreSpec::new(0), move || async move {
+            let share = ReadShare {
+                requests,
+                ..ReadShare::UNLIMITED
+            };
+            let mut ring = Ring::new(depth, share).expect("a ring");
+            let file = Rc::new(tempfile::tempfile().expect("a file"));
+            for _ in 0..4 {
+                ring.push(Op::Read(ReadOp {
+                    file: Rc::clone(&file),
+                    position: 0,
+                    draft: SlabWriter::new(ALIGN).split(ALIGN),
+                    at: 0,
+                    len: ALIGN,
+                    slot: Slot::new(None),
+                }));
+            }
+            let mut done = Vec::new();
+            while done.len() < 4 {
+                ring.submit(None).expect("submits");
+                ring.queue.block().expect("waits");
+                ring.reap(&mut done);
+            }
+            let QueueWaits { depth, device } = ring.waits;
+            (depth > Duration::ZERO, device > Duration::ZERO)
+        });
+        core.expect("starts").join().expect("ends")
+    }
+
+    #[test]
+    fn a_wait_counts_for_the_bound_that_caused_it() {
+        assert_eq!(waits_of_four_reads(4, 4), (false, false));
+        assert_eq!(waits_of_four_reads(2, 4), (true, false));
+        assert_eq!(waits_of_four_reads(4, 2), (false, true));
     }
 }

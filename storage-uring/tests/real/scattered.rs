@@ -100,6 +100,8 @@ fn the_reads_of_one_log_are_in_flight_together_in_half_of_the_ring() {
                 read.await.expect("reads")
             };
             assert_eq!(batch.next_offset, 200);
+            let waits = storage.stats().waits;
+            assert!(!(waits.depth + waits.device).is_zero(), "the others waited");
             check(logs[5], &batch, |_| 1);
             storage.close().await.expect("closes");
         });

@@ -2,7 +2,9 @@
 //!
 //! Bound: reads take a quarter of the queue depth at most.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use felix_uring_machines::scheduler::{Activity, IN_FLIGHT_BYTES};
 use felix_uring_machines::shares::{Pool, Queues, Tenant};
@@ -39,6 +41,11 @@ impl ReadBytes {
         self.in_flight.held_by(tenant) >= IN_FLIGHT_BYTES
     }
 
+    fn admits(&self, tenant: Tenant) -> bool {
+        // The reads for each follower have a bound of their own.
+        tenant == Tenant::NONE || !self.is_full(tenant)
+    }
+
     /// Returns the bytes charged.
     fn on_start(&mut self, tenant: Tenant, max_bytes: usize) -> usize {
         let charged = max_bytes + self.excess.held_by(tenant);
@@ -61,6 +68,31 @@ pub(super) struct DiskReads {
     finished: Queues<(DiskRead, ReadResult)>,
     places: Pool,
     bytes: ReadBytes,
+    depth_wait: DepthWait,
+}
+
+/// The time that queued reads have waited although a greater queue depth would have started them.
+#[derive(Default)]
+struct DepthWait {
+    /// Summed over the reads.
+    total: Duration,
+    /// How many reads wait, and since when.
+    waiting: Option<(u32, Instant)>,
+}
+
+impl DepthWait {
+    /// Call this when every read that may start has started. `places` is how many reads may be in flight.
+    fn update<T>(&mut self, queued: &Queues<T>, bytes: &ReadBytes, places: usize, now: Instant) {
+        if let Some((reads, since)) = self.waiting.take() {
+            self.total += now.saturating_duration_since(since) * reads;
+        }
+        if queued.is_empty() || places == MAX_DISK_READS {
+            return;
+        }
+        let tenants = queued.tenants().filter(|tenant| bytes.admits(*tenant));
+        let reads = tenants.filter_map(|tenant| queued.of(tenant));
+        self.waiting = Some((reads.map(VecDeque::len).sum::<usize>() as u32, now));
+    }
 }
 
 impl<H: Host> Context<H> {
@@ -100,17 +132,24 @@ impl<H: Host> Context<H> {
 
     fn start_disk_reads(&mut self) {
         let (cap, reads) = (self.cap(self.max_disk_reads()), &mut self.disk_reads);
-        while let Some(mut read) = reads.queued.pop(|tenant| {
-            // The reads for each follower have a bound of their own.
-            reads.places.has_room(tenant, cap)
-                && (tenant == Tenant::NONE || !reads.bytes.is_full(tenant))
-        }) {
+        while let Some(mut read) = reads
+            .queued
+            .pop(|tenant| reads.places.has_room(tenant, cap) && reads.bytes.admits(tenant))
+        {
             let (log, from, max_bytes) = (read.log, read.from, read.max_bytes);
             reads.places.take(read.tenant, 1);
             read.charged = reads.bytes.on_start(read.tenant, max_bytes);
             let token = reads.started.insert(read);
             self.storage.start_read(log, from, max_bytes, token);
         }
+        reads
+            .depth_wait
+            .update(&reads.queued, &reads.bytes, cap.max, self.now);
+    }
+
+    /// How long reads have waited for a place that a greater queue depth would have given them.
+    pub(crate) fn depth_wait_of_reads(&self) -> Duration {
+        self.disk_reads.depth_wait.total
     }
 
     /// Whether a read of the log is queued, in flight or not yet answered.
@@ -167,6 +206,25 @@ impl<H: Host> Context<H> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reads_wait_for_the_depth_only_if_a_greater_one_would_start_them() {
+        let waited_s = |places, in_flight_bytes| {
+            let tenant = Tenant(1);
+            let mut bytes = ReadBytes::default();
+            bytes.on_start(tenant, in_flight_bytes);
+            let mut queued = Queues::default();
+            (0..3).for_each(|read| queued.push(tenant, read));
+            let mut wait = DepthWait::default();
+            let start = Instant::now();
+            wait.update(&queued, &bytes, places, start);
+            wait.update(&queued, &bytes, places, start + Duration::from_secs(2));
+            wait.total.as_secs()
+        };
+        assert_eq!(waited_s(8, 0), 6);
+        assert_eq!(waited_s(8, IN_FLIGHT_BYTES), 0);
+        assert_eq!(waited_s(MAX_DISK_READS, 0), 0);
+    }
 
     #[test]
     fn reads_of_one_record_count_for_what_recent_ones_returned() {
