@@ -76,6 +76,9 @@ impl WorkDir {
 
     fn make(base: &Path) -> Result<Self, String> {
         remove_leftovers(base);
+        // Redis changes its working directory before it opens the files that its configuration names.
+        let base =
+            std::path::absolute(base).map_err(|error| format!("{}: {error}", base.display()))?;
         let path = base.join(format!(
             "{PREFIX}{}-{:08x}",
             std::process::id(),
@@ -219,6 +222,14 @@ mod tests {
         remove_leftovers(base.path());
         assert!(left.exists());
         assert_ne!(random_u64(), random_u64());
+    }
+
+    #[test]
+    fn a_directory_under_a_relative_path_is_absolute() {
+        let base = tempfile::tempdir().unwrap();
+        let up = "../".repeat(std::env::current_dir().unwrap().components().count());
+        let relative = Path::new(&up).join(base.path().strip_prefix("/").unwrap());
+        assert!(WorkDir::make(&relative).unwrap().path().is_absolute());
     }
 
     #[test]

@@ -190,6 +190,7 @@ impl Load {
             .on_acked(now_ns, pending.op.due_ns, records, self.spec.batch_bytes());
         self.tally.acked += 1;
         self.acked_records += records;
+        self.per_shard[pending.shard as usize] += records;
         if let Some(gaps) = &self.progress.gaps {
             gaps.note(pending.shard, now);
         }

@@ -112,6 +112,5 @@ impl Load {
             first_sequence,
             sent_ns: now_ns,
         });
-        self.per_shard[shard as usize] += u64::from(self.spec.batch);
     }
 }

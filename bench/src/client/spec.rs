@@ -144,7 +144,7 @@ pub(crate) struct LoadReport {
     pub ledger: Ledger,
     /// How many batches were acknowledged, refused or of unknown outcome.
     pub tally: Tally,
-    /// Records sent to each shard.
+    /// Acknowledged records of each shard.
     pub per_shard: Vec<u64>,
     /// CPU seconds of the generator in the measured time.
     pub cpu_s: f64,

@@ -40,13 +40,13 @@ fn explain<T>(attempt: Attempt<T>) -> Result<T> {
     attempt.map_err(|fault| anyhow!("{fault}"))
 }
 
-async fn publish_at(broker: &Connection, frame: Bytes) -> Attempt<()> {
+async fn publish_at(broker: &Connection, frame: Bytes) -> Attempt<Option<u64>> {
     let mut stream = broker.open().await?;
     stream.send(frame).await;
     match stream.answers.next().await? {
-        ToClient::Ack(ack) if matches!(ack.outcome, PublishOutcome::Accepted { .. }) => {
+        ToClient::Ack(ack) if let PublishOutcome::Accepted { offset } = ack.outcome => {
             broker.release(stream);
-            Ok(())
+            Ok(offset)
         }
         other => Err(Fault::of(other)),
     }
@@ -125,7 +125,12 @@ impl BrokerQueue {
 impl Queue for BrokerQueue {
     type Id = u64;
 
-    async fn publish(&self, shard: u32, maker: &RecordMaker, sequences: Range<u64>) -> Result<()> {
+    async fn publish(
+        &self,
+        shard: u32,
+        maker: &RecordMaker,
+        sequences: Range<u64>,
+    ) -> Result<Option<u64>> {
         let (client, name) = (&self.publisher, &self.publisher.name);
         let count = (sequences.end - sequences.start) as u32;
         let section = maker.section(0, shard, sequences.start, count);
@@ -146,6 +151,10 @@ impl Queue for BrokerQueue {
             client.in_time(publish_at(broker, frame.clone())).await
         };
         explain(client.at_leader(shard, send).await)
+    }
+
+    async fn log_start(&self, shard: u32) -> Result<u64> {
+        Ok(explain(self.publisher.bounds(shard).await)?.start)
     }
 
     async fn poll(&self, worker: u32, shard: u32, most: u32) -> Result<Vec<Claimed<u64>>> {

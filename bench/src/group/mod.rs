@@ -40,7 +40,11 @@ pub(crate) fn run_group(
     };
     let text = run.render(GroupReport::render);
     let is_clean = run.report.phases.iter().all(PhaseResult::is_clean);
-    args.output.finish(out, &text, &run, is_clean)
+    let has_trimmed = run.report.phases.iter().any(|phase| phase.trimmed > 0);
+    match args.output.finish(out, &text, &run, is_clean)? {
+        Exit::Done if has_trimmed => Ok(Exit::Failed),
+        exit => Ok(exit),
+    }
 }
 
 pub(crate) fn on_own_cluster(args: &GroupArgs) -> Result<WithCluster<GroupReport>, CommandError> {
@@ -75,7 +79,7 @@ fn start(args: &GroupArgs, cpus: &CpuPlan, dir: &Path) -> Result<Cluster> {
         leaders: (0..brokers).collect(),
         ..ShardedSpec::new(OWN_STREAM, args.shards)
     }];
-    Ok(Cluster::start(&spec)?)
+    crate::report::start_cluster(&spec)
 }
 
 fn on_running_cluster(

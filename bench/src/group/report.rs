@@ -25,6 +25,8 @@ pub(crate) struct PhaseResult {
     /// Records whose ack was answered.
     pub finished: u64,
     pub unfinished: u64,
+    /// Records that retention deleted before a worker had finished them.
+    pub trimmed: u64,
     /// Deliveries of a record after its first. A failover may cause some.
     pub repeats: u64,
     /// Records that came back changed, or from another shard.
@@ -67,6 +69,12 @@ impl PhaseResult {
         }
         let (finished, repeats) = (self.finished, self.repeats);
         out += &format!("\n  verified    {finished} records finished, {repeats} delivered again\n");
+        if self.trimmed > 0 {
+            out += &format!(
+                "  NOT VERIFIED  {} records: retention trimmed them before they were finished; keep more, or lower --records\n",
+                self.trimmed
+            );
+        }
         if !self.is_clean() {
             out += &format!(
                 "  FAILED      {} never finished, {} damaged, {} still pending in the broker\n",

@@ -20,6 +20,8 @@ use crate::record::RecordMaker;
 
 /// A phase ends when no record was finished for so long. It outlasts a failover and a lost claim.
 const STALL_TIMEOUT: Duration = Duration::from_secs(45);
+/// After so long without progress, a worker asks whether retention has deleted the records that it waits for.
+const TRIM_CHECK_AFTER: Duration = Duration::from_secs(1);
 const PUBLISH_RECORDS: u64 = 256;
 const PUBLISHES_IN_FLIGHT: u32 = 4;
 
@@ -32,7 +34,18 @@ pub(crate) struct Claimed<Id> {
 pub(crate) trait Queue {
     type Id;
 
-    async fn publish(&self, shard: u32, maker: &RecordMaker, sequences: Range<u64>) -> Result<()>;
+    /// Returns the first record's offset, if the server has offsets.
+    async fn publish(
+        &self,
+        shard: u32,
+        maker: &RecordMaker,
+        sequences: Range<u64>,
+    ) -> Result<Option<u64>>;
+
+    /// The offset below which retention has deleted the records.
+    async fn log_start(&self, _shard: u32) -> Result<u64> {
+        Ok(0)
+    }
 
     /// Waits briefly if the shard has no record.
     async fn poll(&self, worker: u32, shard: u32, most: u32) -> Result<Vec<Claimed<Self::Id>>>;
@@ -85,6 +98,7 @@ pub(crate) async fn run_phase(
         phase,
         finished,
         unfinished: sum(Ledger::unfinished),
+        trimmed: sum(|it| it.trimmed_count),
         repeats: sum(|it| it.repeats),
         corrupt: sum(|it| it.corrupt),
         pending: pending.into_iter().sum(),
@@ -133,20 +147,22 @@ impl<'a, Q: Queue> Run<'a, Q> {
         let most = (PUBLISH_BYTES / self.workload.payload_bytes).min(PUBLISH_RECORDS);
         let (ledger, room) = (&self.shards[shard as usize], &self.room[shard as usize]);
         while !self.is_stalled()? {
-            let (first, end, finished) = {
+            let (first, end, settled) = {
                 let it = ledger.borrow();
                 let end = it.records.min(it.published + most.min(ahead / 2));
-                (it.published, end, it.finished_count)
+                (it.published, end, it.settled())
             };
             if first == end {
                 break;
             }
-            if end - finished > ahead {
+            if end - settled > ahead {
                 let _ = tokio::time::timeout(Duration::from_secs(1), room.notified()).await;
                 continue;
             }
             ledger.borrow_mut().published = end;
-            self.queue.publish(shard, &self.maker, first..end).await?;
+            if let Some(offset) = self.queue.publish(shard, &self.maker, first..end).await? {
+                ledger.borrow_mut().on_published(offset, first..end);
+            }
             self.last_progress.set(Instant::now());
         }
         Ok(())
@@ -171,6 +187,10 @@ impl<'a, Q: Queue> Run<'a, Q> {
         let asked = Instant::now();
         let records = self.queue.poll(worker, shard, self.workload.batch).await?;
         if records.is_empty() {
+            if self.last_progress.get().elapsed() > TRIM_CHECK_AFTER {
+                let log_start = self.queue.log_start(shard).await?;
+                ledger.borrow_mut().on_log_start(log_start);
+            }
             return Ok(());
         }
         let polled = Instant::now();
@@ -190,5 +210,57 @@ impl<'a, Q: Queue> Run<'a, Q> {
             self.room[shard as usize].notify_one();
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A stream whose retention deletes each record before it is polled.
+    struct Trimming;
+
+    impl Queue for Trimming {
+        type Id = ();
+
+        async fn publish(
+            &self,
+            _: u32,
+            _: &RecordMaker,
+            sequences: Range<u64>,
+        ) -> Result<Option<u64>> {
+            Ok(Some(sequences.start))
+        }
+
+        async fn log_start(&self, _: u32) -> Result<u64> {
+            Ok(1000)
+        }
+
+        async fn poll(&self, _: u32, _: u32, _: u32) -> Result<Vec<Claimed<()>>> {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            Ok(Vec::new())
+        }
+
+        async fn ack(&self, _: u32, _: u32, _: &[Claimed<()>]) -> Result<bool> {
+            Ok(true)
+        }
+
+        async fn pending(&self, _: u32) -> Result<u64> {
+            Ok(0)
+        }
+    }
+
+    #[tokio::test]
+    async fn records_that_retention_deleted_are_not_reported_as_lost() {
+        let workload = Workload {
+            records: 1000,
+            payload_bytes: 100,
+            workers: 2,
+            batch: 10,
+        };
+        let result = run_phase(&Trimming, &workload, Phase::Backlog, 1, &|| 0.0);
+        let result = result.await.unwrap();
+        assert_eq!((result.trimmed, result.unfinished), (1000, 0));
+        assert!(result.is_clean());
     }
 }

@@ -34,7 +34,12 @@ struct RedisQueue {
 impl Queue for RedisQueue {
     type Id = Bytes;
 
-    async fn publish(&self, shard: u32, maker: &RecordMaker, sequences: Range<u64>) -> Result<()> {
+    async fn publish(
+        &self,
+        shard: u32,
+        maker: &RecordMaker,
+        sequences: Range<u64>,
+    ) -> Result<Option<u64>> {
         let header = Peer::Redis.append_header(0, shard, maker.payload_bytes());
         let mut requests = BytesMut::new();
         for sequence in sequences.clone() {
@@ -43,7 +48,7 @@ impl Queue for RedisQueue {
             requests.extend_from_slice(b"\r\n");
         }
         let replies = self.publisher.call(&requests, sequences.count());
-        replies.await.map(drop)
+        replies.await.map(|_| None)
     }
 
     async fn poll(&self, worker: u32, shard: u32, most: u32) -> Result<Vec<Claimed<Bytes>>> {
