@@ -1,4 +1,4 @@
-//! The `compare` command: compares two benchmarks' JSON reports by throughput, p99 and CPU, then field by field.
+//! The `compare` command: says what changed between two runs and whether that helped, then compares their figures.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -7,23 +7,26 @@ use clap::Args;
 use felix_uring_cli::CommandError;
 use serde_json::Value;
 
-use crate::report::{count, micros, read_json};
+use crate::report::{BrokerFacts, count, describe_brokers, micros, read_json};
+
+/// A smaller change counts as noise however steady the rounds were, as they are at a fixed rate.
+const LEAST_CHANGE: f64 = 0.01;
 
 /// Flags of `compare`.
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "Examples:\n  \
-    # Everything that differs\n  \
+    # What was changed, and whether that helped\n  \
     felix-bench compare before.json after.json\n\n  \
-    # Everything, and the figures over time as well\n  \
+    # Every field as well\n  \
     felix-bench compare --all before.json after.json\n\n\
-    The ratio is the second by the first. Runs of different workloads are compared with a warning.\n\
+    The ratio is the second by the first. Runs of different loads are compared with a warning.\n\
     Noise is judged by a t-test over the rounds (95 %), which cannot see a host drift between the runs.")]
 pub(crate) struct CompareArgs {
     /// The earlier report
     pub a: PathBuf,
     /// The later report
     pub b: PathBuf,
-    /// Also show equal fields, lists and the host
+    /// Show every field of the reports
     #[arg(long)]
     pub all: bool,
 }
@@ -121,6 +124,81 @@ fn is_detail(path: &str) -> bool {
     .any(|part| path.starts_with(part))
 }
 
+/// Whether a difference in this field must be known beside the headlines.
+fn is_essential(path: &str) -> bool {
+    let essential = "result.latency_us.p50 result.failed result.unknown result.unsent result.refused bottleneck.limit \
+        verify.missing verify.duplicated verify.reordered verify.corrupt";
+    essential.split(' ').any(|field| field == path)
+}
+
+fn text(value: Option<&Value>) -> String {
+    match value {
+        None | Some(Value::Null) => "-".to_string(),
+        Some(Value::String(text)) => text.clone(),
+        Some(Value::Number(n)) if n.is_f64() => format!("{:.3}", n.as_f64().unwrap_or(0.0)),
+        Some(other) => other.to_string(),
+    }
+}
+
+/// Names and values.
+type Settings = Vec<(String, String)>;
+
+/// What the load of a report was. That includes the stream, but not for how long it was measured.
+fn load_settings(report: &Value) -> Settings {
+    let no_load = "brokers cores_per_broker broker_flags duration_s warmup_s rounds";
+    let flags = "replay readers skew idempotent retention mtu";
+    let mut settings = Settings::new();
+    for (part, names, is_listed) in [("workload", no_load, false), ("settings", flags, true)] {
+        for (name, value) in report[part].as_object().into_iter().flatten() {
+            let path = format!("workload.{name}");
+            let mut unknown = report["unknown"].as_array().into_iter().flatten();
+            if names.split(' ').any(|it| it == name) == is_listed && unknown.all(|it| *it != path) {
+                let value = text(Some(value));
+                let value = value.strip_suffix(".000").unwrap_or(&value);
+                settings.push((name.replace('_', "-"), value.into()));
+            }
+        }
+    }
+    settings
+}
+
+/// The brokers' settings. One that differs between the brokers has each of its values, as in `2/4`.
+fn broker_settings(brokers: &[BrokerFacts]) -> Settings {
+    let mut settings = Settings::new();
+    let mut add = |name: &str, value: &str| match settings.iter_mut().find(|it| it.0 == name) {
+        Some((_, known)) if known.split('/').any(|it| it == value) => {}
+        Some((_, known)) => *known += &format!("/{value}"),
+        None => settings.push((name.into(), value.into())),
+    };
+    for broker in brokers {
+        add("brokers", &brokers.len().to_string());
+        add("cores", &broker.cores.to_string());
+        add("queue depth", &broker.depth());
+        add("version", &broker.version());
+        for (name, value) in broker.settings() {
+            match name {
+                "node-id" | "queue-depth" => {}
+                "cores" if value.contains(['-', ',']) => add("CPUs", value.trim_matches('"')),
+                "cores" => add("CPUs", "any"),
+                // Paths and addresses differ between any two clusters that the tool starts.
+                _ if value.contains(['/', ':']) => {}
+                _ => add(name, value.trim_matches('"')),
+            }
+        }
+    }
+    settings
+}
+
+/// The settings that both have, with different values.
+fn changes(before: &Settings, after: &Settings) -> String {
+    let mut changes = Vec::new();
+    for (name, old) in before {
+        let new = after.iter().find(|it| it.0 == *name && it.1 != *old);
+        changes.extend(new.map(|(_, new)| format!("{name} {old} -> {new}")));
+    }
+    changes.join(", ")
+}
+
 /// Whether the means of two sets of rounds differ, by Student's t-test at 95 %.
 fn exceeds_noise(a: &[f64], b: &[f64]) -> Option<bool> {
     if a.len().min(b.len()) < 2 {
@@ -142,46 +220,131 @@ fn exceeds_noise(a: &[f64], b: &[f64]) -> Option<bool> {
     Some((mean_a - mean_b).abs() > critical * error)
 }
 
-fn write_headlines(reports: [&Value; 2], out: &mut dyn Write) -> std::io::Result<()> {
-    for (name, path, show) in [
-        (
-            "throughput, records/s",
-            "/records_per_s",
-            count as fn(f64) -> String,
-        ),
-        ("throughput, deliveries/s", "/deliveries_per_s", count),
-        ("throughput, operations/s", "/operations_per_s", count),
-        ("p99", "/latency_us/p99", micros),
-        ("p99 of gets", "/get_us/p99", micros),
-        ("p99 of puts", "/put_us/p99", micros),
-    ] {
-        let figure = |of: &Value| of.pointer(path)?.as_f64();
-        let [Some(a), Some(b)] = reports.map(|report| figure(&report["result"])) else {
-            continue;
+/// One of the main figures, in both runs.
+struct Headline {
+    name: &'static str,
+    unit: &'static str,
+    show: fn(f64) -> String,
+    before: f64,
+    after: f64,
+    /// `None` if there are too few rounds to tell.
+    exceeds_noise: Option<bool>,
+}
+
+impl Headline {
+    /// The figures that both reports have, the most important first.
+    fn all([a, b]: [&Value; 2]) -> Vec<Self> {
+        let megabytes: fn(f64) -> String = |rate| format!("{rate:.1}");
+        let mut all = Vec::new();
+        for (name, unit, path, show) in [
+            ("replay", ", MB/s", "/replay_mb_per_s", megabytes),
+            ("throughput", ", records/s", "/records_per_s", count),
+            ("throughput", ", deliveries/s", "/deliveries_per_s", count),
+            ("throughput", ", operations/s", "/operations_per_s", count),
+            ("p99", "", "/latency_us/p99", micros),
+            ("p99 of gets", "", "/get_us/p99", micros),
+            ("p99 of puts", "", "/put_us/p99", micros),
+        ] {
+            let figure = |of: &Value| of.pointer(path)?.as_f64();
+            let overall = |report: &Value| {
+                let replayed = || report["replay"].pointer(path)?["median"].as_f64();
+                figure(&report["result"]).or_else(replayed)
+            };
+            let rounds = |report: &Value| {
+                let rounds = report["rounds"].as_array().into_iter().flatten();
+                Vec::from_iter(rounds.filter_map(figure))
+            };
+            let (Some(before), Some(after)) = (overall(a), overall(b)) else {
+                continue;
+            };
+            let exceeds_noise = if (after - before).abs() <= LEAST_CHANGE * before {
+                Some(false)
+            } else {
+                exceeds_noise(&rounds(a), &rounds(b))
+            };
+            all.push(Self {
+                name,
+                unit,
+                show,
+                before,
+                after,
+                exceeds_noise,
+            });
+        }
+        all
+    }
+
+    /// Only rates have a unit, and they are better when higher.
+    fn has_improved(&self) -> bool {
+        (self.after > self.before) != self.unit.is_empty()
+    }
+
+    fn change(&self) -> String {
+        if self.before > 0.0 {
+            format!("{:+.1} %", (self.after / self.before - 1.0) * 100.0)
+        } else {
+            "-".into()
+        }
+    }
+}
+
+/// What was changed, and what came of it. The first headline that has changed beyond the noise decides.
+fn sentence(brokers: &str, load: &str, are_brokers_known: bool, headlines: &[Headline]) -> String {
+    let changed = match (brokers, load) {
+        ("", "") if are_brokers_known => "Neither the brokers nor the load changed".into(),
+        ("", "") => "The load did not change, the brokers' settings are unknown".into(),
+        (brokers, "") => format!("The brokers changed ({brokers})"),
+        ("", load) => format!("The load changed ({load})"),
+        (brokers, load) => format!("Both the brokers ({brokers}) and the load ({load}) changed"),
+    };
+    let clear = Vec::from_iter(headlines.iter().filter(|it| it.exceeds_noise == Some(true)));
+    let Some(first) = clear.first() else {
+        let outcome = if headlines.is_empty() {
+            "the fields below differ"
+        } else if headlines.iter().any(|it| it.exceeds_noise.is_none()) {
+            "it takes more --rounds to tell the difference from noise"
+        } else {
+            "the difference is within the noise"
         };
-        let [first, second]: [Vec<f64>; 2] = reports.map(|report| {
-            report["rounds"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .filter_map(figure)
-                .collect()
-        });
-        let verdict = match exceeds_noise(&first, &second) {
+        return format!("{changed}, and {outcome}.");
+    };
+    let outcome = match (brokers.is_empty() && load.is_empty(), first.has_improved()) {
+        (true, true) => "yet the second run was better",
+        (true, false) => "yet the second run was worse",
+        (false, true) => "and that helped",
+        (false, false) => "and that hurt",
+    };
+    let figure = |it: &&Headline| {
+        let is_contrary = it.has_improved() != first.has_improved();
+        format!(
+            "{}{} {}",
+            if is_contrary { "but " } else { "" },
+            it.name,
+            it.change()
+        )
+    };
+    let figures = Vec::from_iter(clear.iter().map(figure)).join(", ");
+    format!("{changed}, {outcome}: {figures}.")
+}
+
+fn write_headlines(
+    reports: [&Value; 2],
+    headlines: &[Headline],
+    out: &mut dyn Write,
+) -> std::io::Result<()> {
+    for headline in headlines {
+        let verdict = match headline.exceeds_noise {
             Some(true) => "exceeds the noise",
             Some(false) => "within the noise",
             None => "noise unknown: it takes two rounds of each",
         };
-        let change = if a > 0.0 {
-            format!("{:+.1} %", (b / a - 1.0) * 100.0)
-        } else {
-            "-".into()
-        };
         writeln!(
             out,
-            "{name:<24} {:>10} -> {:>10} {change:>9}  {verdict}",
-            show(a),
-            show(b)
+            "{:<24} {:>10} -> {:>10} {:>9}  {verdict}",
+            format!("{}{}", headline.name, headline.unit),
+            (headline.show)(headline.before),
+            (headline.show)(headline.after),
+            headline.change()
         )?;
     }
     let cpu = reports.map(|report| {
@@ -203,31 +366,63 @@ fn write_headlines(reports: [&Value; 2], out: &mut dyn Write) -> std::io::Result
 
 pub(crate) fn run_compare(args: &CompareArgs, out: &mut dyn Write) -> Result<(), CommandError> {
     let (a, b) = (read(&args.a)?, read(&args.b)?);
-    for (what, key) in [("forms", "schema"), ("workloads", "workload")] {
-        if a[key] != b[key] {
-            eprintln!("felix-bench: the two runs have different {what}; ratios may mean little");
-        }
+    compare([&a, &b], args.all, out).map_err(CommandError::failed)
+}
+
+fn compare([a, b]: [&Value; 2], shows_all: bool, out: &mut dyn Write) -> std::io::Result<()> {
+    let [first, second] = [a, b].map(BrokerFacts::of_report);
+    let mut before = broker_settings(&first);
+    let after = broker_settings(&second);
+    // Another number of cores implies other CPUs.
+    if before
+        .iter()
+        .any(|it| it.0 == "cores" && !after.contains(it))
+    {
+        before.retain(|it| it.0 != "CPUs");
+    }
+    let brokers = changes(&before, &after);
+    let load = changes(&load_settings(a), &load_settings(b));
+    let headlines = Headline::all([a, b]);
+    let are_known = !first.is_empty() && !second.is_empty();
+    writeln!(
+        out,
+        "{}\n",
+        sentence(&brokers, &load, are_known, &headlines)
+    )?;
+    if a["schema"] != b["schema"] {
+        eprintln!("felix-bench: the two runs have different forms; ratios may mean little");
+    }
+    if !load.is_empty() {
+        eprintln!(
+            "felix-bench: the two runs have different workloads, so they do not compare the brokers alone"
+        );
     }
     if a["host"]["name"] != b["host"]["name"] {
         eprintln!("felix-bench: the two runs were on different hosts");
     }
-    write_headlines([&a, &b], out).map_err(CommandError::failed)?;
-    let text = |value: &Option<Value>| match value {
-        None => "-".to_string(),
-        Some(Value::String(text)) => text.clone(),
-        Some(Value::Number(n)) if n.is_f64() => format!("{:.3}", n.as_f64().unwrap_or(0.0)),
-        Some(other) => other.to_string(),
-    };
+    write_headlines([a, b], &headlines, out)?;
+    writeln!(out, "first run     {}", describe_brokers(&first))?;
+    writeln!(out, "second run    {}\n", describe_brokers(&second))?;
+    let mut fields = fields(a, b);
+    if !shows_all {
+        let is_shown =
+            |path: &str| is_essential(path) || (headlines.is_empty() && !is_detail(path));
+        fields.retain(|field| field.differs() && is_shown(&field.path));
+    }
     let mut line = |path: &str, a: &str, b: &str, ratio: &str| {
-        writeln!(out, "{path:<42} {a:>18} {b:>18} {ratio:>8}").map_err(CommandError::failed)
+        writeln!(out, "{path:<42} {a:>18} {b:>18} {ratio:>8}")
     };
-    line("field", "first", "second", "ratio")?;
-    for field in fields(&a, &b) {
-        if !args.all && (is_detail(&field.path) || !field.differs()) {
-            continue;
+    for (index, field) in fields.iter().enumerate() {
+        if index == 0 {
+            line("field", "first", "second", "ratio")?;
         }
         let ratio = field.ratio().map_or(String::new(), |r| format!("{r:.3}"));
-        line(&field.path, &text(&field.a), &text(&field.b), &ratio)?;
+        line(
+            &field.path,
+            &text(field.a.as_ref()),
+            &text(field.b.as_ref()),
+            &ratio,
+        )?;
     }
     Ok(())
 }
@@ -260,6 +455,68 @@ mod tests {
         assert!(read(&dir.path().join("none")).is_err());
     }
 
+    /// A run of three rounds at about `rate`.
+    fn run(cores: u64, queue_depth: u64, in_flight: u64, rate: u64) -> Value {
+        let rounds = [rate, rate - 2, rate + 2].map(|rate| json!({"records_per_s": rate}));
+        let config = format!(
+            "data-dir = \"/{rate}\" # default\ncores = \"1-{cores}\" # default\nspin-us = 50 # default"
+        );
+        json!({
+            "workload": {"cores_per_broker": cores, "in_flight": in_flight, "duration_s": rate},
+            "cluster": [{"node_id": "n", "cores": cores, "queue_depth": queue_depth, "version": "1", "commit": "", "config": config}],
+            "result": rounds[0],
+            "rounds": rounds,
+        })
+    }
+
+    fn first_line(a: &Value, b: &Value) -> String {
+        let mut out = Vec::new();
+        compare([a, b], false, &mut out).unwrap();
+        String::from_utf8(out)
+            .unwrap()
+            .lines()
+            .next()
+            .unwrap()
+            .into()
+    }
+
+    #[test]
+    fn the_first_sentence_says_what_changed_and_whether_that_helped() {
+        let before = run(1, 128, 16, 100);
+        let mut spinning = before.clone();
+        spinning["cluster"][0]["config"] = json!("spin-us = 0 # from the command line");
+        let mut once = run(1, 32, 16, 150);
+        once["rounds"] = json!([]);
+        for (after, sentence) in [
+            (
+                before.clone(),
+                "Neither the brokers nor the load changed, and the difference is within the noise.",
+            ),
+            (
+                run(2, 256, 16, 150),
+                "The brokers changed (cores 1 -> 2, queue depth 128 -> 256), and that helped: throughput +50.0 %.",
+            ),
+            (
+                run(1, 128, 1, 50),
+                "The load changed (in-flight 16 -> 1), and that hurt: throughput -50.0 %.",
+            ),
+            (
+                run(2, 128, 1, 102),
+                "Both the brokers (cores 1 -> 2) and the load (in-flight 16 -> 1) changed, and the difference is within the noise.",
+            ),
+            (
+                spinning,
+                "The brokers changed (spin-us 50 -> 0), and the difference is within the noise.",
+            ),
+            (
+                once,
+                "The brokers changed (queue depth 128 -> 32), and it takes more --rounds to tell the difference from noise.",
+            ),
+        ] {
+            assert_eq!(first_line(&before, &after), sentence);
+        }
+    }
+
     #[test]
     fn throughput_and_p99_come_first_and_are_judged_against_the_noise() {
         let dir = tempfile::tempdir().unwrap();
@@ -280,7 +537,7 @@ mod tests {
             .join(" ");
         let expected = "throughput, records/s 100 -> 120 +20.0 % exceeds the noise \
             p99 100 us -> 120 us +20.0 % within the noise";
-        assert!(words.starts_with(expected), "{words}");
+        assert!(words.contains(expected), "{words}");
         assert_eq!(exceeds_noise(&[1.0], &[9.0, 9.0]), None);
     }
 }

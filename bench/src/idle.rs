@@ -105,7 +105,7 @@ pub(crate) fn run_idle(args: &IdleArgs, out: &mut dyn Write) -> Result<Exit, Com
             broker.resident_bytes as f64 / f64::from(1 << 20),
         );
     }
-    args.output.finish(out, &text, &report, true)
+    args.output.finish_with_brokers(out, &text, &report, true)
 }
 
 fn measure(args: &IdleArgs, dir: &WorkDir) -> Result<IdleReport> {
@@ -118,7 +118,7 @@ fn measure(args: &IdleArgs, dir: &WorkDir) -> Result<IdleReport> {
     stream.consistency = Some("quorum".to_string());
     spec.streams = vec![stream];
     let started = Instant::now();
-    let mut cluster = Cluster::start(&spec)?;
+    let mut cluster = crate::report::start_cluster(&spec)?;
     let is_replicated = args.replicas > 1;
     wait_open(&cluster, u64::from(args.shards) * u64::from(is_replicated))?;
     let open_s = started.elapsed().as_secs_f64();

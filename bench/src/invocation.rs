@@ -60,7 +60,8 @@ pub(crate) fn record(command: &Command, matches: &ArgMatches) {
         let rule = IGNORED.iter().find(|(cause, given, ignored)| {
             exists(cause) && is_given(*cause) == *given && ignored.split(' ').any(|it| it == id)
         });
-        match rule {
+        // Unlike `sweep`, `forward` replays on a running cluster too.
+        match rule.filter(|_| id != "readers" || !exists("replay")) {
             Some((cause, given, _)) if is_given(id) => eprintln!(
                 "felix-bench: warning: --{} has no effect {} --{}",
                 arg.get_long().unwrap_or(" SERVE FLAGS"),

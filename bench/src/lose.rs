@@ -108,7 +108,8 @@ pub(crate) struct LoseReport {
 pub(crate) fn run_lose(args: &LoseArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let report = measure(args).map_err(failed)?;
     let text = render(&report);
-    args.output.finish(out, &text, &report, report.clean)
+    args.output
+        .finish_with_brokers(out, &text, &report, report.clean)
 }
 
 fn measure(args: &LoseArgs) -> Result<LoseReport> {

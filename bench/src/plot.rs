@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use crate::chart::{self, Line, Lines};
 use crate::forward::{Point, Sustained};
 use crate::meter::{SeriesPoint, point_s};
-use crate::report::{RunReport, Workload, micros, read_json};
+use crate::report::{BrokerFacts, RunReport, Workload, describe_brokers, micros, read_json};
 use crate::{peers, sweep};
 
 /// Flags of `plot`.
@@ -36,12 +36,17 @@ pub(crate) fn run_plot(
     out: &mut dyn Write,
 ) -> Result<(), CommandError> {
     let first = read::<serde_json::Value>(&args.run)?;
+    let brokers = describe_brokers(&BrokerFacts::of_report(&first));
     let svg = match first["schema"].as_str() {
-        Some(peers::SCHEMA) if more.is_empty() => read::<peers::PeersReport>(&args.run)?.draw(),
+        Some(peers::SCHEMA) if more.is_empty() => {
+            read::<peers::PeersReport>(&args.run)?.draw(brokers)
+        }
         Some(sweep::SCHEMA) if more.is_empty() => read::<sweep::SweepReport>(&args.run)?.draw(),
-        Some(sweep::RATE_SCHEMA) if more.is_empty() => read::<sweep::RateReport>(&args.run)?.draw(),
+        Some(sweep::RATE_SCHEMA) if more.is_empty() => {
+            read::<sweep::RateReport>(&args.run)?.draw(brokers)
+        }
         _ if more.is_empty() && first["sustained"]["timeline"][0].is_object() => {
-            read::<LongRun>(&args.run)?.draw()
+            read::<LongRun>(&args.run)?.draw(brokers)
         }
         _ => {
             let paths: Vec<_> = std::iter::once(&args.run).chain(more).collect();
@@ -156,7 +161,10 @@ fn draw_runs(runs: &[(String, RunReport)]) -> anyhow::Result<String> {
         x_ticks: nines.unwrap_or(0) + 2,
         lines,
     };
-    chart::figure(&title(runs), 3, 1, 250, |panels| {
+    let note =
+        |(name, run): &(String, RunReport)| format!("{name}: {}", describe_brokers(&run.cluster));
+    let notes = Vec::from_iter(runs.iter().map(note));
+    chart::figure(&title(runs), &notes, 3, 1, 250, |panels| {
         by_percentile.draw_latencies(&panels[0])?;
         over_time("records/s over time, last round", each(rates)).draw_rates(&panels[1])?;
         latency.draw_latencies(&panels[2])
@@ -196,7 +204,7 @@ impl LongRun {
         }
     }
 
-    fn draw(&self) -> anyhow::Result<String> {
+    fn draw(&self, brokers: String) -> anyhow::Result<String> {
         let panel = |caption, mut lines: Vec<Line>| {
             lines.retain(|line| !line.points.is_empty());
             Lines {
@@ -219,9 +227,9 @@ impl LongRun {
             mib("kept", &|it| Some(it.kept_bytes)),
             mib("owed", &|it| Some(it.owed_bytes)),
         ];
-        let brokers = self.sustained.timeline[0].memory_bytes.len();
+        let count = self.sustained.timeline[0].memory_bytes.len();
         let mut memory = vec![mib("load tool", &|it| Some(it.load_memory_bytes))];
-        memory.extend((0..brokers).map(|nth| {
+        memory.extend((0..count).map(|nth| {
             mib(&format!("node-{}", nth + 1), &|it| {
                 it.memory_bytes.get(nth).copied()
             })
@@ -235,7 +243,7 @@ impl LongRun {
                 Some(it.follower_lag_records)
             }));
         }
-        chart::figure(&self.title(), 5, 1, 210, |panels| {
+        chart::figure(&self.title(), &[brokers], 5, 1, 210, |panels| {
             panel("records/s", rate).draw_rates(&panels[0])?;
             panel("latency", p99).draw_latencies(&panels[1])?;
             panel("MiB on disk, all brokers", disk).draw_rates(&panels[2])?;
@@ -304,6 +312,9 @@ mod tests {
         let mut report = RunReport::default();
         report.workload.duration_s = duration_s;
         report.workload.mode = "a<b".into();
+        report.cluster = BrokerFacts::of_report(&serde_json::json!({"cluster": [
+            {"node_id": "n", "cores": 2, "queue_depth": 32, "version": "1.0", "commit": "", "config": ""},
+        ]}));
         report.latency_curve = vec![(0.0, 100.0), (0.99, 900.0), (1.0, 2_000.0)];
         report.series = series
             .iter()
@@ -349,8 +360,9 @@ mod tests {
         let svg = std::fs::read_to_string(dir.path().join("before.svg")).unwrap();
         assert_eq!(
             ["before", "after", "a&lt;b"].map(|text| svg.matches(text).count()),
-            [3, 3, 1]
+            [4, 4, 1]
         );
+        assert!(svg.contains("after: brokers with cores 2, queue depth 32, version 1.0"));
     }
 
     #[test]

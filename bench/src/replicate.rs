@@ -142,7 +142,8 @@ pub(crate) fn run_replicate(
             before.p99, beside.p99
         );
     }
-    args.output.finish(out, &text, &report, report.is_whole())
+    args.output
+        .finish_with_brokers(out, &text, &report, report.is_whole())
 }
 
 fn measure(args: &ReplicateArgs, plan: &CpuPlan, dir: &WorkDir) -> Result<ReplicateReport> {

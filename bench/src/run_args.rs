@@ -8,7 +8,7 @@ use felix_uring_cli::{CommandError, Exit};
 use serde::Serialize;
 
 use crate::place::WorkDir;
-use crate::report::write_json;
+use crate::report::{started_brokers_line, write_json};
 
 /// A broker's default segment size, and so the least disk space that each core needs.
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 20;
@@ -46,6 +46,18 @@ impl OutputArgs {
         write!(out, "{text}").map_err(CommandError::failed)?;
         saved.map_err(failed)?;
         Ok(if is_clean { Exit::Done } else { Exit::Damaged })
+    }
+
+    /// [`Self::finish`] for a `text` that does not name the brokers.
+    pub(crate) fn finish_with_brokers(
+        &self,
+        out: &mut dyn Write,
+        text: &str,
+        report: &impl Serialize,
+        is_clean: bool,
+    ) -> Result<Exit, CommandError> {
+        let text = format!("{text}{}", started_brokers_line());
+        self.finish(out, &text, report, is_clean)
     }
 
     /// Writes the report if a file was named for it.

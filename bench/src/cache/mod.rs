@@ -57,11 +57,15 @@ pub(crate) fn run_cache(args: &CacheArgs, out: &mut dyn Write) -> Result<Exit, C
     let dir = args.output.work_dir(usize::from(args.cores_per_broker))?;
     if args.beside_publishes {
         let report = puts::run(args, &plan, dir.path()).map_err(failed)?;
-        return args.output.finish(out, &report.render(), &report, true);
+        return args
+            .output
+            .finish_with_brokers(out, &report.render(), &report, true);
     }
     if let Some(watchers) = args.watchers {
         let report = watchers::run(args, watchers as usize, &plan, dir.path()).map_err(failed)?;
-        return args.output.finish(out, &report.render(), &report, true);
+        return args
+            .output
+            .finish_with_brokers(out, &report.render(), &report, true);
     }
     finish(
         args,
@@ -256,7 +260,7 @@ fn start(args: &CacheArgs, program: Option<&Path>, plan: &CpuPlan, dir: &Path) -
     if args.beside_publishes {
         spec.streams = vec![ShardedSpec::new(OWN_STREAM, 1).led_by(&owners)];
     }
-    Ok(Cluster::start(&spec)?)
+    crate::report::start_cluster(&spec)
 }
 
 /// The state and the results of a run, shared by the tasks that send its requests.

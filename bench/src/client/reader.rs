@@ -242,7 +242,7 @@ pub(crate) fn read_shard<S: Send + 'static>(
     Ok(state)
 }
 
-/// Reads each of `shards` from offset 0 to its current tail, again and again, until `is_over`. Returns the bytes of
+/// Reads each of `shards` from its start to its current tail, again and again, until `is_over`. Returns the bytes of
 /// payload, which are those of one record of each at least.
 pub(crate) fn replay_shards(
     plan: ReadPlan,
@@ -259,7 +259,9 @@ pub(crate) fn replay_shards(
                 }
                 ControlFlow::Continue(())
             };
-            read(plan.client(PATIENCE)?, shard, 0, Until::Tail, count).await?;
+            let client = plan.client(PATIENCE)?;
+            let start = client.bounds(shard).await?.start;
+            read(client, shard, start, Until::Tail, count).await?;
             if is_over.load(Ordering::Relaxed) {
                 return Ok(bytes);
             }

@@ -101,6 +101,7 @@ pub(crate) fn run_failover(args: &FailoverArgs, out: &mut dyn Write) -> Result<E
     let report = measure(args, dir.path(), out).map_err(failed)?;
     print(&report, out).map_err(CommandError::failed)?;
     args.output.save(&report).map_err(failed)?;
+    write!(out, "{}", crate::report::started_brokers_line()).map_err(CommandError::failed)?;
     let is_whole = report.verify.is_clean() && report.verify.checked >= report.acknowledged;
     Ok(if is_whole { Exit::Done } else { Exit::Damaged })
 }

@@ -148,6 +148,9 @@ struct CoreUsage {
     disk_busy_s: f64,
     cpu_wait_s: f64,
     congested_s: f64,
+    /// Like the next field, `None` for a release that does not count these waits.
+    depth_wait_s: Option<f64>,
+    device_wait_s: Option<f64>,
     clients: u64,
 }
 
@@ -158,6 +161,8 @@ impl CoreUsage {
             disk_busy_s: core.snapshot.storage.busy_s,
             cpu_wait_s: core.cpu_wait_s,
             congested_s: core.congested_s,
+            depth_wait_s: core.snapshot.storage.queue_depth_wait_s,
+            device_wait_s: core.snapshot.storage.device_queue_wait_s,
             clients: core.snapshot.client_connections,
         }
     }
@@ -212,13 +217,19 @@ impl Usage {
             sum.disk_busy_s += (to.disk_busy_s - from.disk_busy_s).max(0.0);
             sum.cpu_wait_s += (to.cpu_wait_s - from.cpu_wait_s).max(0.0);
             sum.congested_s += (to.congested_s - from.congested_s).max(0.0);
+            let grown = |sum: Option<f64>, from: Option<f64>, to: Option<f64>| {
+                Some(sum.unwrap_or(0.0) + (to? - from.unwrap_or(0.0)).max(0.0))
+            };
+            sum.depth_wait_s = grown(sum.depth_wait_s, from.depth_wait_s, to.depth_wait_s);
+            sum.device_wait_s = grown(sum.device_wait_s, from.device_wait_s, to.device_wait_s);
             sum.clients = sum.clients.max(from.clients).max(to.clients);
         }
     }
 
     /// How busy each core was. `loaded_s` replaces the broker's own time if the load paused in between.
     pub(super) fn cores(&self, node_id: &str, loaded_s: Option<f64>) -> Vec<CoreLoad> {
-        let share = |busy_s: f64| (busy_s / loaded_s.unwrap_or(self.seconds).max(1e-9)).min(1.0);
+        let per_second = |total_s: f64| total_s / loaded_s.unwrap_or(self.seconds).max(1e-9);
+        let share = |busy_s: f64| per_second(busy_s).min(1.0);
         let load = |(core, it): (usize, &CoreUsage)| CoreLoad {
             node_id: node_id.to_owned(),
             core,
@@ -226,6 +237,8 @@ impl Usage {
             disk_busy: share(it.disk_busy_s),
             cpu_wait: share(it.cpu_wait_s),
             congested: share(it.congested_s),
+            depth_waiting: it.depth_wait_s.map(per_second),
+            device_waiting: it.device_wait_s.map(per_second),
             commit_bytes: self.group_bytes().unwrap_or(0),
             clients: it.clients,
         };

@@ -178,7 +178,7 @@ pub(crate) struct ForwardArgs {
     pub whole_runs: bool,
     /// Replay shards from their start during every other round, and report the drop in publish rate; needs
     /// at least three --rounds
-    #[arg(long, conflicts_with_all = ["addr", "baseline_program"])]
+    #[arg(long, conflicts_with = "baseline_program")]
     pub replay: bool,
     /// Shards that --replay reads at once, each with one subscriber [default: 8]
     #[arg(long, value_name = "N", requires = "replay", value_parser = clap::value_parser!(u32).range(1..=4096))]

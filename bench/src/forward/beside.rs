@@ -99,7 +99,8 @@ pub(crate) struct BesideReport {
 pub(crate) fn run_beside(args: &BesideArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let report = measure(args).map_err(failed)?;
     let text = render(&report);
-    args.output.finish(out, &text, &report, report.clean)
+    args.output
+        .finish_with_brokers(out, &text, &report, report.clean)
 }
 
 fn measure(args: &BesideArgs) -> anyhow::Result<BesideReport> {

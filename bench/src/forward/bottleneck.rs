@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::report::RunResult;
 
 /// A part that was busy for this share of the time is a limit. A closed loop never keeps one busy all the time.
-const SATURATED: f64 = 0.85;
+pub(crate) const SATURATED: f64 = 0.85;
 /// Group commit keeps a write in flight under most loads, and takes a higher load in larger commits. So a busy disk is a
 /// limit only if its commits are so large that their time depends on their size.
 const LARGE_COMMIT_BYTES: u64 = 256 << 10;
@@ -57,6 +57,10 @@ pub(crate) struct CoreLoad {
     /// The share of the time in which one of its links to other brokers was congested.
     #[serde(default)]
     pub congested: f64,
+    /// The mean number of its disk operations that waited for the queue depth; null if the broker does not count them.
+    pub depth_waiting: Option<f64>,
+    /// The same for the device's own queue.
+    pub device_waiting: Option<f64>,
     /// The mean size of its broker's commits.
     #[serde(default)]
     pub commit_bytes: u64,
@@ -65,7 +69,7 @@ pub(crate) struct CoreLoad {
 
 impl CoreLoad {
     /// Whether other threads left the core so little of its CPU that it was hardly ever idle.
-    fn is_starved(&self) -> bool {
+    pub(crate) fn is_starved(&self) -> bool {
         self.cpu_wait >= NOTABLE_CPU_WAIT && self.busy + self.cpu_wait >= SATURATED
     }
 
@@ -81,7 +85,7 @@ impl CoreLoad {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Limit {
+pub(crate) enum Limit {
     Core,
     Disk,
     Network,
@@ -96,7 +100,7 @@ enum Limit {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Bottleneck {
-    limit: Limit,
+    pub limit: Limit,
     /// Whether an open loop's rate was served; null for a closed loop.
     #[serde(default)]
     rate_served: Option<bool>,
@@ -197,6 +201,11 @@ impl Bottleneck {
     /// Whether an open loop fell short of its rate.
     pub(crate) fn is_overloaded(&self) -> bool {
         self.rate_served == Some(false)
+    }
+
+    /// The highest number of waiting operations among the cores that count them.
+    pub(crate) fn most_waiting(&self, of: fn(&CoreLoad) -> Option<f64>) -> Option<f64> {
+        self.cores.iter().filter_map(of).reduce(f64::max)
     }
 
     fn busiest(&self, of: fn(&CoreLoad) -> f64) -> String {
@@ -339,6 +348,8 @@ mod tests {
             disk_busy,
             cpu_wait: 0.0,
             congested: 0.0,
+            depth_waiting: None,
+            device_waiting: None,
             commit_bytes: commit_kib << 10,
             clients: core as u64,
         };

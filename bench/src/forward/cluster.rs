@@ -241,7 +241,7 @@ impl Destination {
             });
         }
         spec.streams.splice(0..0, streams);
-        let cluster = Cluster::start(&spec)?;
+        let cluster = crate::report::start_cluster(&spec)?;
         if let Some(etcd) = cluster.etcd() {
             etcd.wait_in_sync(Duration::from_secs(60))?;
         }

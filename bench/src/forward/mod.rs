@@ -23,7 +23,7 @@ mod turns;
 pub(crate) use accounts::metric;
 pub(crate) use args::{Ack, BROKER_SPIN_US, Durability, ForwardArgs, Verify, broker_spin_us};
 pub(crate) use beside::{BesideArgs, run_beside};
-pub(crate) use bottleneck::Bottleneck;
+pub(crate) use bottleneck::{Bottleneck, CoreLoad, Limit, SATURATED};
 pub(crate) use cluster::{Destination, choose_program, keys_for, spec_of_own};
 pub(crate) use cluster::{OWN_STREAM, manage, stop_cleanly};
 pub(crate) use drive::{Edge, drive};

@@ -434,12 +434,14 @@ impl<'a> Rounds<'a> {
                 .map(|r| r.mb_per_s)
                 .collect();
             let mean = around.iter().sum::<f64>() / around.len().max(1) as f64;
+            let replayed = self.replayed_mb_per_s.get(index / 2).copied();
             rounds.push(Round {
                 records_per_s: meter.records() as f64 / meter.seconds(),
                 mb_per_s,
                 latency_us: meter.latency().summary(),
                 ratio: (mean > 0.0).then(|| mb_per_s / mean),
                 relay_mb_per_s: around,
+                replay_mb_per_s: replayed.filter(|_| index % 2 == 1),
             });
         }
         rounds

@@ -170,6 +170,7 @@ impl Running {
             packet_bytes: rounds.packet_bytes(),
             forwarded_share: counted.or_else(|| layout.forwarded_share(targets)),
             bottleneck: (!report.rounds.is_empty()).then_some(bottleneck),
+            replay: rounds.replay(),
             mergeable: args.start_at.map(|_| rounds.mergeable()),
             caveats: self.remote.caveats(unknown, Vec::new()),
             ..report

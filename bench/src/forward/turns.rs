@@ -12,7 +12,7 @@ use super::{ForwardArgs, Placement, files, measure};
 use crate::client::Seat;
 use crate::cpu::usable_cpus;
 use crate::meter::Spread;
-use crate::report::{RunReport, SCHEMA, count, write_json};
+use crate::report::{RunReport, SCHEMA, count, describe_brokers, write_json};
 use crate::run_args::failed;
 
 /// Two runs that took turns.
@@ -71,7 +71,12 @@ pub(super) fn run(
         ratios: Ratios::of(&pairs),
         pairs,
     };
-    write!(out, "{}", report.ratios.render()).map_err(CommandError::failed)?;
+    let mut text = report.ratios.render();
+    if let Some(Pair { baseline, measured }) = report.pairs.first() {
+        text += &format!("measured      {}\n", describe_brokers(&measured.cluster));
+        text += &format!("baseline      {}\n", describe_brokers(&baseline.cluster));
+    }
+    write!(out, "{text}").map_err(CommandError::failed)?;
     for path in files(args) {
         write_json(&path, &report).map_err(failed)?;
     }

@@ -23,7 +23,7 @@ use crate::client::KeyArgs;
 use crate::cpu::{CpuPlan, usable_cpus};
 use crate::forward::{ForwardArgs, Placement, measure};
 use crate::group::{GroupArgs, Phase, Workload, on_own_cluster};
-use crate::report::{count, describe_host};
+use crate::report::{count, describe_brokers, describe_host, started_brokers};
 use crate::run_args::{OutputArgs, ServeArgs, failed};
 use crate::transport::tokio_side::block_on_cpu;
 use crate::units::parse_duration;
@@ -289,8 +289,9 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
     }
     report.print(out).map_err(CommandError::failed)?;
     args.output.save(&report).map_err(failed)?;
+    write!(out, "{}", crate::report::started_brokers_line()).map_err(CommandError::failed)?;
     if let Some(path) = &args.plot {
-        chart::save(path, report.draw())?;
+        chart::save(path, report.draw(describe_brokers(&started_brokers())))?;
     }
     Ok(Exit::Done)
 }

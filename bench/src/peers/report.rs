@@ -139,11 +139,11 @@ impl PeersReport {
         writeln!(out, "Every server held what it had acknowledged.")
     }
 
-    pub(crate) fn draw(&self) -> anyhow::Result<String> {
+    pub(crate) fn draw(&self, brokers: String) -> anyhow::Result<String> {
         let title = "Records a second on one replica, each synced before its answer (median and range of the rounds)";
         let count = self.shapes.len();
         let (rows, columns) = (count.div_ceil(2).max(1), count.clamp(1, 2));
-        chart::figure(title, rows, columns, 160, |panels| {
+        chart::figure(title, &[brokers], rows, columns, 170, |panels| {
             for (panel, shape) in panels.iter().zip(&self.shapes) {
                 let bars = shape.systems.iter().map(|row| {
                     let is_ours = row.system.peer().is_none();

@@ -1,6 +1,7 @@
 //! What would raise the rate of a run, beyond what its limit says.
 
 use super::RunReport;
+use super::tuning::Tuning;
 
 /// The largest UDP payload at an MTU of 1500.
 const ETHERNET_PACKET_BYTES: u64 = 1472;
@@ -9,7 +10,8 @@ const JUMBO_BATCH_BYTES: u64 = 8 << 10;
 const JUMBO_ADVICE: &str = "batches were bound by CPU at an MTU of 1500 or less; jumbo frames (an MTU of 9000) make them cheaper";
 
 impl RunReport {
-    /// Suggests jumbo frames if a core was the limit while it handled large batches in small packets.
+    /// Adds the advice on the brokers' flags. Suggests jumbo frames if a core was the limit while it handled large
+    /// batches in small packets.
     pub(crate) fn with_advice(mut self) -> Self {
         let workload = &self.workload;
         let has_batches = workload.payload_bytes * u64::from(workload.batch) >= JUMBO_BATCH_BYTES;
@@ -27,6 +29,7 @@ impl RunReport {
         let mut hops = from_load.into_iter().chain(between_brokers);
         let has_small_packets = hops.any(|bytes| bytes <= ETHERNET_PACKET_BYTES);
         self.advice = (has_batches && is_bound && has_small_packets).then_some(JUMBO_ADVICE);
+        self.tuning = Tuning::of(&self);
         self
     }
 }

@@ -7,8 +7,10 @@ mod model;
 mod record;
 mod row;
 mod text;
+mod tuning;
 
-pub(crate) use cluster::{BrokerFacts, Caveats, WithCluster, ended_early};
+pub(crate) use cluster::{BrokerFacts, Caveats, WithCluster, describe_brokers, ended_early};
+pub(crate) use cluster::{start_cluster, started_brokers, started_brokers_line};
 pub(crate) use host::describe_host;
 pub(crate) use model::{
     BrokerAccount, Host, Limits, OneOutstanding, ReplicaCounts, Round, RunReport, RunResult,

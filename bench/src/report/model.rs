@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use super::tuning::Tuning;
 use super::{BrokerFacts, Caveats};
 use crate::forward::{Bottleneck, Replay, Sustained, Tail};
 use crate::merge::Mergeable;
@@ -66,6 +67,9 @@ pub(crate) struct RunReport {
     /// What would raise the rate, beyond what the limit says.
     #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
     pub advice: Option<&'static str>,
+    /// Whether to raise or lower `--cores` and `--queue-depth`; absent unless the brokers said how busy they were.
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    pub tuning: Option<Tuning>,
     /// For a run with `--start-at`.
     #[serde(default, deserialize_with = "if_readable")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -184,7 +188,7 @@ pub(crate) struct RunResult {
     pub self_late_max_us: f64,
     /// Latency of a batch, from its scheduled send time (in a closed loop, its actual one) to its acknowledgement.
     pub latency_us: LatencySummary,
-    /// Records sent to each shard, warm-up included.
+    /// Acknowledged records of each shard, warm-up included.
     pub per_shard: Vec<u64>,
     /// Connections that ended during the run.
     pub connections_lost: u64,
@@ -214,6 +218,9 @@ pub(crate) struct Round {
     pub relay_mb_per_s: Vec<f64>,
     /// This round's rate divided by the mean of the relay probe's two rates.
     pub ratio: Option<f64>,
+    /// With `--replay`, in every other round: the payload that the subscribers received, in 10^6 bytes a second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replay_mb_per_s: Option<f64>,
 }
 
 /// One broker's resource usage during the measured time, as it reports it.

@@ -8,19 +8,32 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::host::{commit, utc_now};
+use super::{BrokerFacts, started_brokers};
 
 #[derive(Serialize)]
 struct WithSettings<R, S> {
     #[serde(flatten)]
     report: R,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    cluster: Vec<BrokerFacts>,
     settings: S,
 }
 
-/// Writes a report as JSON, atomically. The command's flags are added as `settings`.
+/// Writes a report as JSON, atomically. The command's flags are added as `settings`, and the brokers that it has
+/// started as `cluster`, unless the report has that field.
 pub(crate) fn write_json(path: &Path, report: &impl Serialize) -> Result<()> {
+    let fields = serde_json::to_value(report)?;
     let mut text = match crate::invocation::settings() {
-        Some(settings) if serde_json::to_value(report)?.is_object() => {
-            serde_json::to_string_pretty(&WithSettings { report, settings })?
+        Some(settings) if fields.is_object() => {
+            let cluster = match fields.get("cluster") {
+                Some(_) => Vec::new(),
+                None => started_brokers(),
+            };
+            serde_json::to_string_pretty(&WithSettings {
+                report,
+                cluster,
+                settings,
+            })?
         }
         _ => serde_json::to_string_pretty(report)?,
     };

@@ -29,6 +29,7 @@ impl RunReport {
         if let Some(bottleneck) = &self.bottleneck {
             out += &format!("{bottleneck}\n");
         }
+        out.extend(self.tuning.as_ref().map(ToString::to_string));
         if let Some(advice) = self.advice {
             out += &format!("advice        {advice}\n");
         }

@@ -49,7 +49,9 @@ pub(crate) fn run_subscribe(
         let report = idle::measure(args, connections, subscriptions, &plan, dir.path());
         let report = report.map_err(failed)?;
         let is_clean = report.verify.is_clean();
-        return args.output.finish(out, &report.render(), &report, is_clean);
+        return args
+            .output
+            .finish_with_brokers(out, &report.render(), &report, is_clean);
     }
     let report = measure(args, &plan, dir.path()).map_err(failed)?;
     finish(args, &report, out)
@@ -138,7 +140,7 @@ impl Broker {
         spec.extra_args
             .extend(args.serve.serve_flags.iter().cloned());
         spec.streams = vec![ShardedSpec::new(OWN_STREAM, 1).led_by(&[0])];
-        let cluster = Cluster::start(&spec)?;
+        let cluster = crate::report::start_cluster(&spec)?;
         let spec = FanSpec {
             pid: cluster.node(0).pid(),
             ..spec_of(args, plan, ReadPlan::of(&cluster, 0)?)

@@ -18,7 +18,7 @@ use crate::chart;
 use crate::cpu::usable_cpus;
 use crate::forward::{Ack, ForwardArgs, Placement, measure};
 use crate::remote::RemoteArgs;
-use crate::report::{Workload, count, describe_host, several};
+use crate::report::{BrokerFacts, Workload, count, describe_host, several, started_brokers};
 use crate::run_args::{OutputArgs, ServeArgs, failed};
 use crate::units::{parse_bytes, parse_duration, parse_rate};
 use point::{Config, Point};
@@ -416,6 +416,7 @@ pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, C
     let report = SweepReport {
         schema: SCHEMA.into(),
         shape: shape(&sweep.workload()),
+        version: started_brokers().first().map(BrokerFacts::version),
         recommended: recommended.map(|config| config.flags()).unwrap_or_default(),
         caveat: advice::caveat(&saturated, recommended),
         range: sweep.range(),

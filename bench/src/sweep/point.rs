@@ -58,6 +58,9 @@ pub(crate) struct Point {
     /// What the lagging readers received, if there were any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub read_mb_per_s: Option<f64>,
+    /// The mean number of disk operations that waited for the queue depth, on the core with the most.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub depth_waiting: Option<f64>,
 }
 
 impl Point {
@@ -95,6 +98,7 @@ impl Point {
             limit: bottleneck.map(|it| it.verdict()).unwrap_or_default(),
             advises_more_in_flight: bottleneck.is_some_and(Bottleneck::advises_more_in_flight),
             read_mb_per_s: runs[0].replay.map(|_| Spread::of(replays).median),
+            depth_waiting: bottleneck.and_then(|it| it.most_waiting(|core| core.depth_waiting)),
             load_shares_cpu: load.iter().any(|cpu| brokers.contains(cpu)),
         }
     }

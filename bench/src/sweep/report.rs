@@ -68,6 +68,9 @@ impl Curve {
 pub(crate) struct SweepReport {
     pub schema: String,
     pub shape: String,
+    /// The brokers' version.
+    #[serde(default)]
+    pub version: Option<String>,
     /// Flags of `serve`; empty if no row allows a recommendation.
     pub recommended: String,
     /// Why nothing is recommended, or why more cores may pay.
@@ -99,7 +102,7 @@ fn crossing_us(one: &Point, more: &Point) -> f64 {
 impl SweepReport {
     pub(crate) fn render(&self) -> String {
         let mut lines = vec![
-            format!("{}\n", self.shape),
+            format!("{}\n{}\n", self.shape, self.brokers()),
             HEADINGS.into(),
             "saturated".into(),
         ];
@@ -115,6 +118,11 @@ impl SweepReport {
         }
         for point in &self.lagging {
             let mut note = format!("they read {:.1} MB/s", point.read_mb_per_s.unwrap_or(0.0));
+            note.extend(
+                point
+                    .depth_waiting
+                    .map(|waiting| format!(", {waiting:.1} reads waited for the depth")),
+            );
             note.extend(point.flaw().map(|flaw| format!("; {flaw}")));
             lines.push(point.row(&note));
         }
@@ -147,6 +155,12 @@ impl SweepReport {
         lines.push(format!("\ncores: {}", self.range));
         lines.extend(self.advice());
         lines.join("\n") + "\n"
+    }
+
+    /// Each row and curve names its own cores and queue depth.
+    fn brokers(&self) -> String {
+        let version = self.version.as_deref().unwrap_or("unknown");
+        format!("brokers of version {version}")
     }
 
     fn advice(&self) -> Vec<String> {
@@ -198,7 +212,9 @@ impl SweepReport {
                 .map(|curve| curve.line(latency))
                 .collect(),
         };
-        chart::figure(&self.shape, 2, 1, 280, |panels| {
+        // A curve's entry in the legend has up to three lines.
+        let height = 280.max(40 + 50 * self.curves.len() as u32);
+        chart::figure(&self.shape, &[self.brokers()], 2, 1, height, |panels| {
             panel(&p99_caption, |point| point.p99_us).draw_latencies(&panels[0])?;
             let mut p50 = panel("p50 against records/s", |point| point.p50_us);
             // The legend of the first panel serves both.

@@ -10,7 +10,7 @@ use super::{SweepArgs, shape, window};
 use crate::chart::{self, Line, Lines};
 use crate::forward::{ForwardArgs, Running, Verify};
 use crate::interrupt;
-use crate::report::{Host, RunReport, WithCluster, count, micros};
+use crate::report::{Host, RunReport, WithCluster, count, describe_brokers, micros};
 use crate::verify::VerifyCounts;
 
 pub(crate) const RATE_SCHEMA: &str = "felix-bench-sweep-rate/1";
@@ -128,7 +128,7 @@ impl RateReport {
         lines.join("\n") + "\n"
     }
 
-    pub(crate) fn draw(&self) -> anyhow::Result<String> {
+    pub(crate) fn draw(&self, brokers: String) -> anyhow::Result<String> {
         let measured = || self.points.iter().filter(|point| point.has_latency());
         let line = |name: &str, latency: &dyn Fn(&Point) -> f64| Line {
             name: name.into(),
@@ -157,7 +157,7 @@ impl RateReport {
                 line("highest p99 allowed", &|_| self.p99_limit_us),
             ],
         };
-        chart::figure(&self.shape, 1, 1, 400, |panels| {
+        chart::figure(&self.shape, &[brokers], 1, 1, 400, |panels| {
             panel.draw_latencies(&panels[0])
         })
     }
@@ -310,7 +310,7 @@ pub(super) fn run(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, Command
     let drawn = args
         .plot
         .as_ref()
-        .map(|path| chart::save(path, found.report.draw()));
+        .map(|path| chart::save(path, found.report.draw(describe_brokers(&found.cluster))));
     let text = found.render(RateReport::render);
     let exit = args
         .output
@@ -352,7 +352,14 @@ mod tests {
             let held = report.held_per_s.unwrap();
             assert!(held <= highest && held * RESOLUTION > highest, "{held}");
             assert!(report.answer.contains("the p99 is"), "{}", report.answer);
-            assert_eq!(report.draw().unwrap().matches("r=\"8\"").count(), 1);
+            assert_eq!(
+                report
+                    .draw(String::new())
+                    .unwrap()
+                    .matches("r=\"8\"")
+                    .count(),
+                1
+            );
         }
     }
 

@@ -133,6 +133,7 @@ pub(crate) fn run_tenants(args: &TenantsArgs, out: &mut dyn Write) -> Result<Exi
     let dir = args.output.work_dir(1)?;
     let report = measure(args, dir.path(), out).map_err(failed)?;
     args.output.save(&report).map_err(failed)?;
+    write!(out, "{}", crate::report::started_brokers_line()).map_err(CommandError::failed)?;
     Ok(if report.passed {
         Exit::Done
     } else {

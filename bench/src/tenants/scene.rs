@@ -54,7 +54,7 @@ pub(super) fn start(dir: &Path, plan: &CpuPlan, serve_flags: &[String]) -> Resul
     let limits = ["FELIX_CLIENT_QUEUED_BYTES", "FELIX_CLIENT_BUFFERED_BYTES"];
     spec.env
         .extend(limits.map(|name| (name.into(), format!("{CLIENT_MIB}MiB"))));
-    let cluster = Cluster::start(&spec)?;
+    let cluster = crate::report::start_cluster(&spec)?;
     let names = add_quiet_tenant(&cluster)?;
     cluster.etcd().context("no etcd")?.wait_in_sync(PATIENCE)?;
     Ok(Destination {

@@ -147,6 +147,18 @@ fn two_broker_programs_run_in_turns() {
 }
 
 #[test]
+fn refused_records_do_not_count_for_their_shard() {
+    // The reserve makes any disk of less than 1 TiB count as full.
+    let (_, said) = crate::outcome(&format!(
+        "forward --direct --brokers 1 --shards 2 --rounds 1 --duration 1s --warmup 0 --rate 200 --batch 1 --no-probe \
+         -- --reserve-bytes=1024GiB {}",
+        crate::SERVE_FLAGS.join(" ")
+    ));
+    let is_all_refused = said.contains("verification  0 records checked");
+    assert_eq!(said.contains("per shard     0 0"), is_all_refused, "{said}");
+}
+
+#[test]
 fn keys_spread_records_evenly_over_shards() {
     let dir = tempfile::tempdir().unwrap();
     let more = "--shards 8 --brokers 3 --batch 4 --payload-bytes 100 --in-flight 16 --no-probe --load-cores 3";

@@ -62,6 +62,7 @@ fn replicated_shards_that_are_left_alone_say_nothing_to_each_other() {
         .map(|b| b["shards_led"].as_u64().unwrap())
         .sum();
     assert_eq!((brokers.len(), led), (3, 200), "{report}");
+    assert_eq!(report["cluster"][2]["queue_depth"], 128, "{report}");
     for broker in brokers {
         // Idle shards send no heartbeats. With one a second for each shard and follower, a broker would send about 25
         // KB in this run.

@@ -7,7 +7,9 @@ use felix_uring_server::local_cluster::{BrokerProgram, Cluster, ClusterSpec, Sha
 use serde_json::{Value, json};
 
 use crate::udp_relay::{self, UdpRelay};
-use crate::{SERVE_FLAGS, bench, command_to_json, eventually, outcome, text};
+use crate::{
+    SERVE_FLAGS, bench, command_to_json, command_to_json_and_text, eventually, outcome, text,
+};
 
 pub(crate) fn cluster_spec(dir: &Path, brokers: usize) -> ClusterSpec {
     let program = BrokerProgram {
@@ -53,6 +55,22 @@ fn a_protected_admin_port_is_asked_with_its_token_and_ca() {
         line += &format!(" {flag} {value}");
     }
     assert_eq!(command_to_json(&line)["workload"]["replicas"], 1);
+}
+
+#[test]
+fn lagging_readers_can_be_added_to_the_load() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let cluster = Cluster::start(&cluster_spec(dir.path(), 1)).unwrap();
+    let (report, said) = command_to_json_and_text(&format!(
+        "forward --direct --stream events --addr {} --ca {} --token {} --rate 100 --batch 1 --warmup 0 --duration 2s \
+         --rounds 3 --replay --readers 1",
+        cluster.node(0).client_addr(),
+        cluster.ca().display(),
+        cluster.token(Duration::from_secs(3600)).unwrap(),
+    ));
+    assert!(report["rounds"][1]["replay_mb_per_s"].is_number(), "{said}");
+    assert!(report["replay"].is_object(), "{said}");
+    assert!(!said.contains("no effect"), "{said}");
 }
 
 #[test]
@@ -177,6 +195,7 @@ fn a_running_cluster_is_reported_as_it_is() {
     assert!(spread["mergeable"]["rounds"][0]["started_s"].as_f64() >= Some(start_s as f64));
     check_merge_with_a_twin(dir.path(), spread.clone());
     assert_eq!(spread["forwarded_share"], 1.0);
+    assert_eq!(spread["tuning"]["queue_depth"]["change"], "keep");
     for core in (0..3).map(|it| &spread["bottleneck"]["cores"][it]) {
         assert!(
             ["busy", "disk_busy"]
@@ -184,6 +203,7 @@ fn a_running_cluster_is_reported_as_it_is() {
                 .all(|it| core[it].as_f64() > Some(0.0)),
             "{core}"
         );
+        assert!(core["depth_waiting"].is_number(), "{core}");
     }
 
     // Two runs share the cluster. Neither may mistake the other's records, keys or counters for its own.
