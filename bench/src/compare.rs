@@ -145,10 +145,17 @@ type Settings = Vec<(String, String)>;
 
 /// What the load of a report was. That includes the stream, but not for how long it was measured.
 fn load_settings(report: &Value) -> Settings {
-    let no_load = "brokers cores_per_broker broker_flags duration_s warmup_s rounds";
+    let no_load = "brokers cores_per_broker broker_flags duration_s warmup_s rounds duration warmup json plot data_dir \
+        serve_flags broker_program queue_depth addr admin ca token_file";
     let flags = "replay readers skew idempotent retention mtu";
+    // A report without a `result`, such as a sweep's, tells its load only by its flags.
+    let parts: &[_] = if report["result"].is_object() {
+        &[("workload", no_load, false), ("settings", flags, true)]
+    } else {
+        &[("settings", no_load, false)]
+    };
     let mut settings = Settings::new();
-    for (part, names, is_listed) in [("workload", no_load, false), ("settings", flags, true)] {
+    for &(part, names, is_listed) in parts {
         for (name, value) in report[part].as_object().into_iter().flatten() {
             let path = format!("workload.{name}");
             let mut unknown = report["unknown"].as_array().into_iter().flatten();
@@ -300,9 +307,9 @@ fn sentence(brokers: &str, load: &str, are_brokers_known: bool, headlines: &[Hea
     let clear = Vec::from_iter(headlines.iter().filter(|it| it.exceeds_noise == Some(true)));
     let Some(first) = clear.first() else {
         let outcome = if headlines.is_empty() {
-            "the fields below differ"
+            "any difference in the results is listed below"
         } else if headlines.iter().any(|it| it.exceeds_noise.is_none()) {
-            "it takes more --rounds to tell the difference from noise"
+            "there are too few rounds to tell the difference from noise"
         } else {
             "the difference is within the noise"
         };
@@ -510,11 +517,17 @@ mod tests {
             ),
             (
                 once,
-                "The brokers changed (queue depth 128 -> 32), and it takes more --rounds to tell the difference from noise.",
+                "The brokers changed (queue depth 128 -> 32), and there are too few rounds to tell the difference from noise.",
             ),
         ] {
             assert_eq!(first_line(&before, &after), sentence);
         }
+    }
+
+    #[test]
+    fn the_load_of_a_report_without_headlines_is_known_by_its_flags() {
+        let [a, b] = [1, 2].map(|batch| json!({"settings": {"batch": batch, "json": batch}}));
+        assert!(first_line(&a, &b).starts_with("The load changed (batch 1 -> 2), "));
     }
 
     #[test]
