@@ -232,6 +232,46 @@ test_disks_below_lvm_and_partitions() {
     done
 }
 
+test_merging_is_left_alone_below_a_raid() {
+    make_host
+    put sys/block/md0/slaves/nvme0n1 ''
+    put sys/block/nvme0n1/holders/md0 ''
+    put sys/block/sda/sda1/holders/md1 ''
+    put sys/block/sda/queue/nomerges 0
+    put sys/block/sdb/queue/nomerges 0
+    mkdir -p "$host/sys/class/block"
+    for device in md0 nvme0n1 sda sdb; do
+        ln -s "../../block/$device" "$host/sys/class/block/"
+    done
+    run 0 --apply --only disk --device md0,sda,sdb
+    expect sys/block/nvme0n1/queue/nomerges 0
+    expect sys/block/nvme0n1/queue/rq_affinity 2
+    expect sys/block/sda/queue/nomerges 0
+    expect sys/block/sdb/queue/nomerges 2
+}
+
+# Two sockets of two cores, whose second threads are CPUs 4 to 7. The card is on the first socket.
+test_interrupts_avoid_sibling_threads_and_the_far_socket() {
+    for expected in '1-1 0,4,0 0,2,3,4,6,7 1,5' '0-1 2,3,6 2,3,6,7 0,1,4,5' '0-3 4,5,4 4,5,6,7 0,1,2,3'; do
+        make_host
+        put sys/devices/system/cpu/online 0-7
+        for cpu in 0 1 2 3 4 5 6 7; do
+            put sys/devices/system/cpu/cpu$cpu/topology/thread_siblings_list $((cpu % 4)),$((cpu % 4 + 4))
+        done
+        put sys/class/net/eth9/device/local_cpulist 0-1,4-5
+        # The data cores, the CPUs of the card's three queues, those of other interrupts, and the isolated ones.
+        # shellcheck disable=SC2086
+        set -- $expected
+        run 0 --apply --only irq,isolation --cores "$1" --nic eth9
+        queues=$(cat "$host"/proc/irq/3?/smp_affinity_list | paste -s -d ,)
+        [ "$queues" = "$2" ] || fail "$shell: --cores $1 puts the queues on $queues, expected $2"
+        expect proc/irq/7/smp_affinity_list "$3"
+        says "isolcpus=managed_irq,domain,$4 irqaffinity=$3"
+    done
+    run 0 --apply --only irq --cores 1-1 --nic eth9 --irq-cpus 5,7
+    expect proc/irq/31/smp_affinity_list 7
+}
+
 test_every_path_of_a_multipath_drive() {
     make_host
     put sys/block/nvme1n1/queue/nomerges 0
@@ -311,6 +351,8 @@ for shell in sh bash; do
     test_cpu_lists_are_compared_as_sets
     test_groups_and_bare_hosts
     test_disks_below_lvm_and_partitions
+    test_merging_is_left_alone_below_a_raid
+    test_interrupts_avoid_sibling_threads_and_the_far_socket
     test_every_path_of_a_multipath_drive
     test_several_data_directories_that_do_not_exist_yet
     test_usage

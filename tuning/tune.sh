@@ -6,10 +6,10 @@
 #   tune.sh --revert             put the previous values back
 #
 #   --cores LIST                 CPUs of the data cores, as given to `felix-uring serve --cores`
-#   --irq-cpus LIST              CPUs for interrupts (default: all online CPUs not in --cores)
+#   --irq-cpus LIST              CPUs for interrupts (default: those that share no physical core with --cores)
 #   --data-dir DIR               tune the disk under DIR; may be repeated
 #   --device NAME                tune this block device (nvme0n1); may be repeated with commas
-#   --nic NAME                   spread the interrupts of this network interface
+#   --nic NAME                   spread the interrupts of this network interface over the CPUs of its socket
 #   --only GROUP[,GROUP...]      of: cpu thp numa udp disk irq idle memlock isolation
 #   --state FILE                 default /run/felix-uring-tuning.state
 #   --root DIR                   use DIR/sys and DIR/proc instead of the real ones (for tests)
@@ -99,6 +99,15 @@ without() {
 
 commas() {
     echo "$*" | sed 's/^ *//; s/ *$//; s/  */,/g'
+}
+
+# siblings_of "2 3" -> "2 3 34 35": these CPUs and the other threads of their physical cores
+siblings_of() {
+    for cpu in $1; do
+        echo "$cpu"
+        expand "$(cat "$root/sys/devices/system/cpu/cpu$cpu/topology/thread_siblings_list" 2>/dev/null)"
+        echo
+    done | tr ' ' '\n' | grep . | sort -nu | tr '\n' ' '
 }
 
 # ---- one change ---------------------------------------------------------------------------------
@@ -262,16 +271,21 @@ nvme_paths() {
 }
 
 # disks_below NAME: the request queues under a partition or a stack of LVM, RAID, encryption and multipath.
+# One that serves such a stack is printed as NAME:stacked.
 disks_below() (
     entry=$root/sys/class/block/$1
+    mark=${2:-}
+    for holder in "$entry"/holders/* "$entry"/*/holders/*; do
+        [ -e "$holder" ] && mark=:stacked
+    done
     below=$(ls "$entry/slaves" 2>/dev/null)
     if [ -e "$entry/partition" ]; then
         below=$(basename "$(dirname "$(readlink -f "$entry")")")
     fi
     [ -n "$below" ] || below=$(nvme_paths "$1")
-    [ -n "$below" ] || echo "$1"
+    [ -n "$below" ] || echo "$1$mark"
     for name in $below; do
-        disks_below "$name"
+        disks_below "$name" "$mark"
     done
 )
 
@@ -306,13 +320,20 @@ tune_disk() {
         return 0
     fi
     for device in $devices; do
-        queue=/sys/block/$device/queue
+        queue=/sys/block/${device%:stacked}/queue
         set_knob "$queue/scheduler" none \
             "one writer a core with few, large, already ordered writes: a scheduler only adds a lock"
-        set_knob "$queue/nomerges" 2 \
-            "commit groups are whole; looking for neighbours to merge with costs CPU and finds none"
+        # RAID 5 and 6 cut every write into pieces of 4 KiB, which the drive's queue must merge again. LVM can hide
+        # such a RAID, so every stack is spared.
+        case "$device" in
+            *:stacked) echo "note    $queue/nomerges is left alone: a RAID above the drive may rely on merging" ;;
+            *)
+                set_knob "$queue/nomerges" 2 \
+                    "commit groups are whole; looking for neighbours to merge with costs CPU and finds none"
+                ;;
+        esac
         set_knob "$queue/rq_affinity" 2 \
-            "completes on the CPU that submitted, where the executor and its caches are"
+            "completes on the CPU that submitted, where the executor and its caches are; on ext4 a kernel thread then runs there too, even if it is isolated"
         set_knob "$queue/wbt_lat_usec" 0 \
             "throttling of background writes is for page cache traffic; the logs bypass it"
         if cache=$(current_value "$root$queue/write_cache"); then
@@ -386,9 +407,15 @@ tune_irq() {
 }
 
 spread_nic() {
-    next=$quiet_cpus
+    near=$(expand "$(cat "$root/sys/class/net/$nic/device/local_cpulist" 2>/dev/null)")
+    near=$(without "$quiet_cpus" "$(without "$quiet_cpus" "$near")")
+    # The operator's list stands, and the far socket is better than a data core.
+    if [ -n "$irq_cpus" ] || [ -z "$near" ]; then
+        near=$quiet_cpus
+    fi
+    next=$near
     for number in $own; do
-        [ -n "$(commas "$next")" ] || next=$quiet_cpus
+        [ -n "$(commas "$next")" ] || next=$near
         cpu=$(echo "$next" | sed 's/^ *//' | cut -d ' ' -f 1)
         next=$(without "$next" "$cpu")
         move_irq "$number" "$cpu" \
@@ -429,7 +456,8 @@ show_isolation() {
         echo "note    no --cores: no CPU isolation to suggest"
         return 0
     fi
-    list=$(commas "$data_cpus")
+    # Whatever runs on a data core's second thread takes time from it.
+    list=$(commas "$(without "$(siblings_of "$data_cpus")" "$(without "$quiet_cpus" "$data_cpus")")")
     echo "note    for the steadiest latency, give the data cores to the broker alone. Kernel command line"
     echo "        (edit the boot loader yourself; reboot): nohz_full=$list rcu_nocbs=$list \\"
     echo "        isolcpus=managed_irq,domain,$list irqaffinity=$(commas "$quiet_cpus")"
@@ -448,7 +476,9 @@ all_cpus=$(expand "$online") || exit 2
 if [ -n "$irq_cpus" ]; then
     quiet_cpus=$(expand "$irq_cpus") || exit 2
 else
-    quiet_cpus=$(without "$all_cpus" "$data_cpus")
+    quiet_cpus=$(without "$all_cpus" "$(siblings_of "$data_cpus")")
+    # With a data core on every physical core, their second threads are the lesser harm.
+    [ -n "$quiet_cpus" ] || quiet_cpus=$(without "$all_cpus" "$data_cpus")
 fi
 
 if [ "$mode" = revert ]; then
