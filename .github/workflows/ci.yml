@@ -104,7 +104,10 @@ jobs:
           sha256sum --check SHA256SUMS
           files=(./*.deb ./*.tar.gz SHA256SUMS)
           if gh release view "$GITHUB_REF_NAME" >/dev/null 2>&1; then
-            gh release upload "$GITHUB_REF_NAME" "${files[@]}" --clobber
+            gh release upload "$GITHUB_REF_NAME" "${files[@]}" --clobber || {
+              echo "::error::An immutable release takes no files once it is published. Push only the tag, and let this job publish."
+              exit 1
+            }
           else
             gh release create "$GITHUB_REF_NAME" "${files[@]}" --verify-tag --title "$GITHUB_REF_NAME" \
               --notes "CHANGELOG.md says what is new, and docs/upgrading.md how to upgrade."
