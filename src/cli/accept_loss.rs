@@ -210,9 +210,10 @@ pub(super) fn run(args: &AcceptLossArgs, out: &mut dyn Write) -> Result<Exit, Co
             exit = Exit::Damaged;
         }
     }
+    let unconfirmed = format!("nothing was changed; --yes does it in {}", cluster.place());
     say(match (losses.is_empty(), args.yes) {
         (true, _) => "no loss was found",
-        (false, false) => "nothing was changed; --yes does it",
+        (false, false) => &unconfirmed,
         (false, true) => {
             pool.run("ranges given up", &losses, |worker, (target, offsets)| {
                 target.accept(worker, offsets.clone())

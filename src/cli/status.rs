@@ -1,6 +1,7 @@
 //! `status`: what running brokers say about themselves.
 
 mod page;
+mod rates;
 
 use std::io::Write;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -10,7 +11,7 @@ use clap::Args;
 use felix_uring_protocol::units::{parse_duration, time_flag};
 use felix_uring_server::admin::health::problems;
 use felix_uring_server::admin::{AdminClient, BrokerStatus, HttpError, HttpResponse};
-use felix_uring_server::config::AdminArgs;
+use felix_uring_server::config::EtcdArgs;
 use felix_uring_server::logging::one_line;
 use felix_uring_server::tls::served::{ClientTrust, ServedCertificate};
 use serde::Deserialize;
@@ -34,6 +35,8 @@ pub(super) fn await_fresh_reports(timeout: Duration) {
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
+    # Every broker of the cluster in etcd that FELIX_CATALOG names\n  \
+    felix-uring status\n\n  \
     # One broker, for people\n  \
     felix-uring status 127.0.0.1:5002\n\n  \
     # Wait in a script until nothing is wrong\n  \
@@ -43,8 +46,8 @@ pub(super) fn await_fresh_reports(timeout: Duration) {
     # Bytes appended by each broker of a cluster\n  \
     felix-uring status 127.0.0.1:5002 10.0.0.2:5002 --json | jq .storage.appended_bytes")]
 pub(super) struct StatusArgs {
-    /// Admin address of a broker, host:port or a URL; may be repeated
-    #[arg(required = true, value_name = "ADDR")]
+    /// Admin address of a broker, host:port or a URL; may be repeated [default: every broker of the catalog in etcd]
+    #[arg(value_name = "ADDR")]
     addrs: Vec<String>,
     /// Only ask whether the broker takes work: status 0 when every one does, 1 when one does not
     #[arg(long)]
@@ -75,7 +78,7 @@ pub(super) struct StatusArgs {
     #[arg(long, default_value_t = 3000, value_name = "MS", value_parser = time_flag(1, 600_000))]
     timeout_ms: u64,
     #[command(flatten)]
-    admin: AdminArgs,
+    catalog: EtcdArgs,
     #[command(flatten)]
     trust: TrustArgs,
 }
@@ -97,13 +100,13 @@ impl Answer {
         }
     }
 
-    fn into_text(self, as_json: bool) -> String {
+    fn into_text(self, as_json: bool, later: Option<&BrokerStatus>) -> String {
         match self {
             Self::Status(status, mut json) if as_json => {
                 json.insert("problems".to_owned(), status.problems.into());
                 Value::Object(json).to_string()
             }
-            Self::Status(status, _) => status_text(&status),
+            Self::Status(status, _) => status_text(&status, later),
             Self::Line(line, _) => line,
         }
     }
@@ -142,10 +145,14 @@ impl Port<'_> {
 /// Asks each broker in turn; the first that cannot be asked decides the exit status, after all
 /// have been tried.
 pub(super) fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
-    let client = AdminClient::new(&args.admin).map_err(CommandError::usage)?;
+    let (addrs, admin) = if args.addrs.is_empty() {
+        crate::manage::admin_ports(&args.catalog)?
+    } else {
+        (args.addrs.clone(), args.catalog.admin.clone())
+    };
+    let client = AdminClient::new(&admin).map_err(CommandError::usage)?;
     let timeout = Duration::from_millis(args.timeout_ms);
-    let ports = args
-        .addrs
+    let ports = addrs
         .iter()
         .map(|text| resolve(&client, text, timeout))
         .collect::<Result<Vec<_>, _>>()?;
@@ -184,13 +191,24 @@ pub(super) fn run(args: &StatusArgs, out: &mut dyn Write) -> Result<Exit, Comman
     };
     let mut exit = Exit::Done;
     let mut problems = Vec::new();
-    for answer in answers {
+    // Scripts and checks are not kept waiting for rates.
+    let has_rates =
+        |answer: &_| !args.json && !is_judged && matches!(answer, Ok(Answer::Status(..)));
+    if answers.iter().any(has_rates) {
+        std::thread::sleep(REPORT_AGE);
+    }
+    for (answer, port) in answers.into_iter().zip(&ports) {
+        let later = match has_rates(&answer).then(|| one(args, port, false)) {
+            Some(Ok(Answer::Status(status, _))) => Some(status),
+            _ => None,
+        };
         match answer {
             Ok(answer) => {
                 if is_judged && !answer.has_passed() && exit == Exit::Done {
                     exit = Exit::Failed;
                 }
-                writeln!(out, "{}", answer.into_text(args.json)).map_err(output_error)?;
+                let text = answer.into_text(args.json, later.as_deref());
+                writeln!(out, "{text}").map_err(output_error)?;
             }
             Err(error) => {
                 exit = error.exit;
@@ -368,7 +386,7 @@ mod tests {
             timeout: Duration::ZERO,
             allow_lag_after: None,
             lag: false,
-            admin: AdminArgs::default(),
+            catalog: EtcdArgs::default(),
             trust: TrustArgs::default(),
         };
         let mut out = Vec::new();

@@ -125,10 +125,13 @@ impl Common {
 
 impl Consent {
     /// Returns whether to go ahead, which a dry run does not.
-    fn confirm(&self, change: &str) -> Result<bool> {
+    fn confirm(&self, place: &str, change: &str) -> Result<bool> {
+        if self.dry_run {
+            super::manage::note_dry_run(place);
+        }
         match self.dry_run || self.yes {
             true => Ok(!self.dry_run),
-            false => super::manage::ask(&format!("this would {change}"), "yes"),
+            false => super::manage::ask(place, &format!("this would {change}"), "yes"),
         }
     }
 }

@@ -76,10 +76,11 @@ pub(super) fn run(args: &PruneArgs, out: &mut dyn Write) -> Result<()> {
         &old,
     );
     findings.print_warnings();
+    let place = args.common.dir.display().to_string();
     if args.consent.yes && !args.consent.dry_run && !old.is_empty() {
-        announce(&change);
+        announce(&place, &change);
     }
-    let (outcome, opening) = if args.consent.confirm(&change)? {
+    let (outcome, opening) = if args.consent.confirm(&place, &change)? {
         findings.faults = directory.delete(&old, &files)?;
         ("done", "done:")
     } else {

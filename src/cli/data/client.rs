@@ -69,6 +69,12 @@ pub(super) struct ClientArgs {
 }
 
 impl ClientArgs {
+    /// The cluster as a confirmation names it. Clients are not told its name.
+    pub(super) fn place(&self) -> String {
+        let addrs = Vec::from_iter(self.brokers.addr.iter().map(HostPort::to_string));
+        format!("the cluster at {}", addrs.join(","))
+    }
+
     /// Connects, does `work`, and closes the connections, which ends their subscriptions and polls at once.
     pub(super) async fn with<T>(
         &self,

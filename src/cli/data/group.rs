@@ -366,7 +366,13 @@ impl Named {
             Ok(json!(Move { to, ..planned }))
         });
         guard
-            .run(&self.change(verb), (&columns, &rows), findings, seek)
+            .run(
+                &self.target,
+                &self.change(verb),
+                (&columns, &rows),
+                findings,
+                seek,
+            )
             .await
     }
 
@@ -448,7 +454,13 @@ impl Named {
         let (columns, rows) = table_of(&COLUMNS, &shards);
         let delete = async { delete.await.map(|_| rows.clone()) };
         let (mut json, text) = guard
-            .run(&self.change("delete"), (&columns, &rows), findings, delete)
+            .run(
+                &self.target,
+                &self.change("delete"),
+                (&columns, &rows),
+                findings,
+                delete,
+            )
             .await?;
         json["shards"] = shards.iter().map(Described::json).collect();
         Ok((json, text))

@@ -9,7 +9,7 @@ use felix_uring_protocol::wire::client::group_status::RewindView;
 
 use super::client::each;
 use super::members::{Described, ask_status};
-use super::target::{Consent, Output};
+use super::target::{Consent, Output, Target};
 use super::{CommandError, Result};
 use crate::manage::{listing, some_shards};
 
@@ -139,6 +139,7 @@ impl Guard {
     /// cannot be forced.
     pub(super) async fn run(
         &self,
+        target: &Target,
         change: &str,
         table: (&[&str], &[serde_json::Value]),
         findings: Findings,
@@ -154,7 +155,10 @@ impl Guard {
         }
         let warnings = [findings.objections, findings.warnings].concat();
         let plan = listing(change, &warnings);
-        let (mut json, text) = self.consent.run_for_rows(&plan, table, "yes", work).await?;
+        let (mut json, text) = self
+            .consent
+            .run_for_rows(target, &plan, table, "yes", work)
+            .await?;
         json["change"] = change.into();
         json["warnings"] = warnings.into();
         Ok((json, text))

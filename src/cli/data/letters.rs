@@ -208,7 +208,10 @@ impl Chosen {
         let work = self.apply_all(client, change, &letters, &refused);
         let table = (&["shard", "dead_letters"][..], &rows[..]);
         let title = self.named.change(&verb);
-        let output = self.consent.run(&title, table, "yes", work).await?;
+        let output = self
+            .consent
+            .run(&self.named.target, &title, table, "yes", work)
+            .await?;
         self.check_refused(client, refused.take(), letters.len())
             .await?;
         Ok(output)
@@ -243,7 +246,9 @@ impl Chosen {
         let table = (&["shard", "offset", "record"][..], &rows[..]);
         let title = self.named.change("discard 1 record of");
         let skip = self.skip(client, (shard, offset));
-        self.consent.run(&title, table, "yes", skip).await
+        self.consent
+            .run(&self.named.target, &title, table, "yes", skip)
+            .await
     }
 
     /// Refuses an offset that the group's position or the log's end rules out. Of the others, only the leader knows which

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::client::ClientArgs;
 use super::{CommandError, Exit, Name, Result, stream_name};
 use crate::exit::output_error;
-use crate::manage::{announce, ask};
+use crate::manage::{announce, ask, note_dry_run};
 use crate::status::table;
 
 #[derive(Debug, Args)]
@@ -64,19 +64,21 @@ impl Consent {
     /// Awaits `work` if the operator agrees to `change`, which has a row for each shard.
     pub(super) async fn run<T>(
         &self,
+        target: &Target,
         change: &str,
         (columns, rows): (&[&str], &[Value]),
         password: &str,
         work: impl Future<Output = Result<T>>,
     ) -> Result<Output> {
         let work = async { work.await.map(|_| rows.to_vec()) };
-        self.run_for_rows(change, (columns, rows), password, work)
+        self.run_for_rows(target, change, (columns, rows), password, work)
             .await
     }
 
     /// The same for work that may turn out otherwise than planned, and returns the rows to print.
     pub(super) async fn run_for_rows(
         &self,
+        target: &Target,
         change: &str,
         (columns, rows): (&[&str], &[Value]),
         password: &str,
@@ -89,10 +91,13 @@ impl Consent {
         } else {
             ("done", "done:")
         };
-        if self.yes && !self.dry_run {
-            announce(change);
+        let place = target.client.place();
+        if self.dry_run {
+            note_dry_run(&place);
+        } else if self.yes {
+            announce(&place, change);
         }
-        if !self.dry_run && (self.yes || ask(&format!("this would {text}"), password)?) {
+        if !self.dry_run && (self.yes || ask(&place, &format!("this would {text}"), password)?) {
             rows = work.await.map_err(|error| match error.exit {
                 Exit::Refused => error,
                 _ if rows.len() == 1 => error,

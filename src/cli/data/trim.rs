@@ -96,7 +96,13 @@ impl Trim {
         };
         let (mut json, text) = self
             .consent
-            .run(&listing(&change, &warnings), (&columns, &rows), &name, trim)
+            .run(
+                &self.target,
+                &listing(&change, &warnings),
+                (&columns, &rows),
+                &name,
+                trim,
+            )
             .await?;
         if let Some(warning) = full_disk_warning(&answers) {
             eprintln!("warning: {warning}");

@@ -86,7 +86,7 @@ impl Apply {
         };
         let (whole, changed) = planner.plan_all(items(&view, &file))?;
         self.consent.heed(&whole, self.force)?;
-        if !changed.is_empty() && self.consent.confirm(&whole)? {
+        if !changed.is_empty() && self.consent.confirm(&view, &whole)? {
             planner.write(&store, &changed).map_err(|error| {
                 CommandError::new(
                     error.exit,

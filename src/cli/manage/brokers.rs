@@ -15,9 +15,13 @@ use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_server::admin::AdminClient;
 use felix_uring_server::admin::BrokerStatus;
+use felix_uring_server::config::{AdminArgs, EtcdArgs};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+
+use super::session::{Store, cluster_of};
+use crate::exit::CommandError;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// After this long a broker asks its cores again instead of repeating its last answer.
@@ -32,6 +36,36 @@ pub(super) fn use_client(client: AdminClient) {
 
 pub(super) fn client() -> &'static AdminClient {
     CLIENT.get_or_init(AdminClient::default)
+}
+
+/// The admin address of every broker in the catalog, and the credentials for them. Fails rather than leave a broker out,
+/// because a check of the others would pass for one of the cluster.
+pub(crate) fn admin_ports(catalog: &EtcdArgs) -> super::Result<(Vec<String>, AdminArgs)> {
+    let refuse = |why: &str| {
+        CommandError::usage(format!(
+            "{why}\nname the brokers' admin addresses, as in `felix-uring status 127.0.0.1:5002`"
+        ))
+    };
+    if catalog.file().is_some() {
+        return Err(refuse("a catalog file has no admin addresses"));
+    }
+    let (settings, admin) = (catalog.settings()).map_err(|errors| refuse(&errors.to_string()))?;
+    let view = Store::connect(settings)?.load()?;
+    cluster_of(&view)?;
+    let mut addrs = Vec::new();
+    for (id, node) in &view.nodes {
+        // Brokers that listen on loopback all register the same address.
+        let own = node.admin.clone().filter(|addr| !addrs.contains(addr));
+        addrs.push(own.ok_or_else(|| {
+            refuse(&format!(
+                "the catalog has no admin address that is {id}'s alone; see its admin-advertise"
+            ))
+        })?);
+    }
+    if addrs.is_empty() {
+        return Err(refuse("no broker has joined the cluster yet"));
+    }
+    Ok((addrs, admin))
 }
 
 #[derive(Debug, Args)]

@@ -140,7 +140,7 @@ impl Import {
             catalog.nodes().len()
         ));
         plan.details.push("next, restart one broker at a time with the etcd catalog, then run `felix-uring cluster import --finish`".to_owned());
-        if self.consent.confirm(&plan)? {
+        if self.consent.confirm(&view, &plan)? {
             store.rewrite(&view, &cluster, |_| Ok(import::steps(&catalog)))?;
         }
         self.consent.finish(out, &store, &plan, |_| 0)
@@ -274,7 +274,7 @@ impl Export {
         if !is_frozen {
             expect_state(&view, ClusterState::Running)?;
             self.expect_caught_up(&view)?;
-            if !self.consent.confirm(&plan)? {
+            if !self.consent.confirm(&view, &plan)? {
                 return self.consent.finish(out, &store, &plan, |_| 0);
             }
             // With a file, nothing would end these periods and free the space.
@@ -352,7 +352,7 @@ impl Export {
         expect_all_registered(frozen)?;
         let plan =
             Plan::empty("switch failover on again; the exported file must not be used any more");
-        if self.consent.confirm(&plan)? {
+        if self.consent.confirm(frozen, &plan)? {
             // A leader that read the file meanwhile has not waited for its in-sync replicas.
             store.apply(|view| {
                 let old = view.shards.iter().filter(|(id, state)| {

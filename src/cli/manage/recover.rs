@@ -237,7 +237,7 @@ impl Recover {
         }
         plan.warn(restored);
         plan.warn(predict_lower_retention(&view, &merged));
-        if self.consent.confirm(&plan)? {
+        if self.consent.confirm(&view, &plan)? {
             store.rewrite(&view, &cluster, |view| {
                 // Leaders may have changed until the other writers were shut out.
                 let latest = self.plan(view)?;

@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::io::{IsTerminal, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -123,12 +124,21 @@ fn listing_up_to(most: usize, heading: &str, lines: &[String]) -> String {
         })
 }
 
-/// Shows what `would` happen, and fails unless the operator types `password` on a terminal.
-pub(crate) fn ask(would: &str, password: &str) -> Result<bool> {
+/// The cluster as a confirmation names it: one shell may point at several.
+pub(crate) fn name_cluster(view: &View, catalog: &dyn Display) -> String {
+    let name = view.cluster.as_ref().and_then(|it| it.name.as_ref());
+    let name = name.map(|name| format!(" {name:?}")).unwrap_or_default();
+    format!("the cluster{name} at {catalog}")
+}
+
+/// Shows what `would` happen in `place`, and fails unless the operator types `password` on a terminal.
+pub(crate) fn ask(place: &str, would: &str, password: &str) -> Result<bool> {
     if !std::io::stdin().is_terminal() {
-        return Err(CommandError::usage(format!("{would}\nadd --yes to do it")));
+        return Err(CommandError::usage(format!(
+            "{would}\nadd --yes to do it in {place}"
+        )));
     }
-    eprint!("{would}\nType {password} to go on: ");
+    eprint!("{would}\nType {password} to go on in {place}: ");
     let mut answer = String::new();
     std::io::stdin()
         .read_line(&mut answer)
@@ -139,8 +149,13 @@ pub(crate) fn ask(would: &str, password: &str) -> Result<bool> {
 }
 
 /// Says what `--yes` has agreed to before it is done, because a command that fails halfway prints no report.
-pub(crate) fn announce(change: &str) {
-    let _ = writeln!(std::io::stderr(), "about to {change}");
+pub(crate) fn announce(place: &str, change: &str) {
+    let _ = writeln!(std::io::stderr(), "in {place}:\nabout to {change}");
+}
+
+/// On standard error, because scripts read the plan.
+pub(crate) fn note_dry_run(place: &str) {
+    let _ = writeln!(std::io::stderr(), "a dry run in {place}");
 }
 
 /// Fails with the list, unless it is empty.
@@ -505,18 +520,21 @@ impl Consent {
     }
 
     /// Returns whether to go ahead, which a dry run does not.
-    pub(super) fn confirm(&self, plan: &Plan) -> Result<bool> {
+    pub(super) fn confirm(&self, view: &View, plan: &Plan) -> Result<bool> {
+        let (settings, _) = (self.access.catalog.settings()).map_err(CommandError::usage)?;
+        let place = name_cluster(view, &settings.url);
         if self.dry_run {
+            note_dry_run(&place);
             return Ok(false);
         }
         if self.yes {
             if plan.password.is_some() || !plan.warnings.is_empty() {
-                announce(&plan.change());
+                announce(&place, &plan.change());
             }
             return Ok(true);
         }
         let would = plan.text("this would");
-        ask(&would, plan.password.as_deref().unwrap_or("yes"))
+        ask(&place, &would, plan.password.as_deref().unwrap_or("yes"))
     }
 
     /// Waits if asked to, and reports. `pending` counts the shards that are not yet as planned.
@@ -568,7 +586,7 @@ impl Consent {
     ) -> Result<()> {
         let (store, view) = self.access.open_current()?;
         let mut first = plan(&view)?;
-        if !first.steps.is_empty() && self.confirm(&first)? {
+        if !first.steps.is_empty() && self.confirm(&view, &first)? {
             store.apply(|view| {
                 let latest = plan(view)?;
                 latest.expect_within(&first)?;

@@ -79,7 +79,7 @@ pub(super) fn run(args: &Remove, out: &mut dyn Write) -> Result<()> {
     }
     let waits = |id| format!("{id} may lack records, and waits for `felix-uring cluster promote`");
     plan.details.splice(..0, lost.iter().map(waits));
-    if consent.confirm(&plan)? {
+    if consent.confirm(&view, &plan)? {
         store.apply(tenant_steps)?;
         undos.iter().try_for_each(|undo| undo.apply(&store))?;
     }

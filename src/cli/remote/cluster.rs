@@ -27,6 +27,8 @@ pub(crate) enum Source {
 pub(crate) struct Cluster {
     pub source: Source,
     pub dialler: Dialler,
+    /// The catalog's path or URL.
+    address: String,
     latest: Mutex<(Instant, Arc<View>)>,
 }
 
@@ -68,6 +70,10 @@ impl Source {
 impl Cluster {
     pub(crate) fn open(args: &PeerArgs) -> Result<Self> {
         let access = args.load(now_s()).map_err(CommandError::usage)?;
+        let address = match &access.catalog {
+            CatalogSource::File(path) => path.display().to_string(),
+            CatalogSource::Etcd(settings) => settings.url.to_string(),
+        };
         let source = match access.catalog {
             CatalogSource::File(path) => Source::File(path),
             CatalogSource::Etcd(settings) => {
@@ -78,7 +84,13 @@ impl Cluster {
             dialler: Dialler::start(access.node, &access.tls).map_err(CommandError::failed)?,
             latest: Mutex::new((Instant::now(), source.load()?)),
             source,
+            address,
         })
+    }
+
+    /// The cluster as a confirmation names it.
+    pub(crate) fn place(&self) -> String {
+        crate::manage::name_cluster(&self.view(), &self.address)
     }
 
     /// The catalog as it was last read.

@@ -10,6 +10,8 @@ use felix_uring_server::admin::BrokerStatus;
 use felix_uring_server::logging::one_line;
 use serde_json::Value;
 
+use super::rates::rate_lines;
+
 /// Followers named on the page; `--lag` has all.
 const MAX_FOLLOWERS: usize = 10;
 
@@ -62,7 +64,7 @@ fn field(object: &Value, key: &str) -> String {
     shard.map_or_else(|| text(&object[key]), shard_name)
 }
 
-fn mebibytes(bytes: u64) -> String {
+pub(super) fn mebibytes(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }
 
@@ -79,8 +81,8 @@ pub(crate) fn fill(object: &Value, template: &str) -> String {
     template.split('<').map(part).collect()
 }
 
-/// A page a person can read; scripts use `--json`.
-pub(super) fn status_text(status: &BrokerStatus) -> String {
+/// A page a person can read; scripts use `--json`. It has rates if there is a `later` answer of the broker.
+pub(super) fn status_text(status: &BrokerStatus, later: Option<&BrokerStatus>) -> String {
     let mut page = String::new();
     // Writing to a String cannot fail.
     let mut line = |name: &str, value: String| {
@@ -134,6 +136,9 @@ pub(super) fn status_text(status: &BrokerStatus) -> String {
         "written",
         format!("{written} in {} commits since the start", storage.fsyncs),
     );
+    for (name, rates) in later.map_or_else(Vec::new, |later| rate_lines(status, later)) {
+        line(name, rates);
+    }
     for dir in &status.data_dirs {
         let lack = match dir
             .shortage
@@ -155,9 +160,10 @@ pub(super) fn status_text(status: &BrokerStatus) -> String {
         );
     }
     if let Some(catalog) = status.catalog_in_use() {
+        // Its `version` counts the reloads of one process, so brokers with the same catalog would seem to differ.
         let counts = format!(
-            "version {}  {} nodes  {} streams  {} caches  {} shards led here",
-            catalog.version, catalog.nodes, catalog.streams, catalog.caches, catalog.shards_led
+            "{} nodes  {} streams  {} caches  {} shards led here",
+            catalog.nodes, catalog.streams, catalog.caches, catalog.shards_led
         );
         line("catalog", counts);
     }

@@ -146,8 +146,9 @@ pub struct EtcdArgs {
     /// Let init, import and recover use an etcd beyond loopback that needs no credentials [env: FELIX_TRUSTED_NETWORK]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     trusted_network: Option<String>,
+    /// Only what the flags and variables give; [`Self::settings`] adds the file's.
     #[command(flatten)]
-    admin: AdminArgs,
+    pub admin: AdminArgs,
 }
 
 impl EtcdArgs {

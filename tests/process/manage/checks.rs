@@ -38,6 +38,32 @@ pub(super) fn publish(brokers: &Brokers, name: &str, bytes: usize, count: usize)
 }
 
 #[test]
+fn status_finds_every_broker_in_etcd_and_shows_equal_catalogs_alike() {
+    let Some(mut brokers) = start(2, |_| {}) else {
+        return;
+    };
+    let url = brokers.etcd().url();
+    let status = |catalog: &str| run(felix(&["status"]).env("FELIX_CATALOG", catalog), PATIENCE);
+    let ran = status(&url);
+    let count = |start: &str| {
+        ran.stdout
+            .lines()
+            .filter(|it| it.starts_with(start))
+            .count()
+    };
+    let counts = ["node ", "clients ", "catalog     2 nodes"].map(count);
+    assert_eq!((ran.code(), counts), (0, [2; 3]), "{ran:?}");
+
+    brokers.kill(1);
+    assert_eq!(status(&url).code(), 3);
+    let ran = status("catalog.toml");
+    assert!(
+        ran.code() == 2 && ran.stderr.contains("a catalog file has no admin"),
+        "{ran:?}"
+    );
+}
+
+#[test]
 fn a_shard_without_a_leader_fails_every_check() {
     let Some(mut brokers) = start(2, |spec| spec.streams = vec![replicated("s0", 1, "leader")])
     else {

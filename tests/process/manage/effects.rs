@@ -76,6 +76,34 @@ fn as_client(brokers: &Brokers, line: &str) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_confirmation_names_its_cluster() {
+    let Some(brokers) = start(1, |_| {}) else {
+        return;
+    };
+    fill(&brokers).await;
+    let operator = Operator::of(&brokers);
+    let by_catalog = format!("the cluster at {}", brokers.etcd().url());
+    let by_broker = format!("the cluster at {}", brokers.cluster.node(0).client_addr());
+    for flag in ["", " --dry-run", " --yes"] {
+        for command in ["group seek @ g --to 1", "trim @ --all"] {
+            let line = command.replace('@', S0) + flag;
+            let ran = run(&mut as_client(&brokers, &line), PATIENCE);
+            assert!(ran.stderr.contains(&by_broker), "{line}: {ran:?}");
+        }
+        let ran = operator.run(&format!("remove {S0} --now{flag}"));
+        assert!(ran.stderr.contains(&by_catalog), "{flag}: {ran:?}");
+    }
+
+    let named = Operator(format!("{}/other", brokers.etcd().url()));
+    named.json("init --name tokyo --yes");
+    named.is_refused(
+        "set cluster --move-timeout 5m",
+        2,
+        "in the cluster \"tokyo\" at",
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deletion_is_judged_by_the_brokers_default_and_names_its_readers() {
     let Some(brokers) = start(1, |spec| {
         spec.extra_args.push("--retention-age-s=86400".into())

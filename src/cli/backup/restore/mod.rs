@@ -171,9 +171,10 @@ pub(super) fn run(args: &RestoreArgs, out: &mut dyn Write) -> Result<()> {
         args.next_catalog.display()
     );
     let is_staged = next_file.is_some() && !args.wait;
-    let goes_ahead = args
-        .consent
-        .confirm(&(listing(&summary, &plan.details()) + &faults))?;
+    let goes_ahead = args.consent.confirm(
+        &cluster.place(),
+        &(listing(&summary, &plan.details()) + &faults),
+    )?;
     if goes_ahead {
         if let Source::Etcd(etcd) = &cluster.source {
             restore.to_etcd(etcd, &mut plan)?;
