@@ -61,6 +61,8 @@ async fn a_broker_on_an_empty_disk_passes_only_with_the_records() {
     });
     replace_disk(&mut brokers, 2);
     wait_lacking(&brokers, 2);
+    let told = ask(&brokers, 2, &[]).text();
+    assert!(told.contains("node-1 has not connected"), "{told}");
     relay.set(Path::default());
     assert!(!wait_caught_up(&brokers, 2).contains("but"));
     brokers.wait_fresh_status(2).await;

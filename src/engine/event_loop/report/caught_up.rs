@@ -148,6 +148,9 @@ impl<H: Host> EventLoop<H> {
                     log.standing(now, pair.role, pair.own)
                 });
             let is_absent = peer.is_absent(now, self.links.reaches(&pair.node));
+            let is_uncontacted = pair.role == PeerRole::Leader
+                && peer.logs.contains_key(&pair.key)
+                && !self.follower.lists(&pair.key.shard);
             let (obstacle, records) = match standing {
                 Standing::CaughtUp if pair.role == PeerRole::Leader => {
                     catch_up.caught_up.insert(pair.key.clone());
@@ -158,6 +161,8 @@ impl<H: Host> EventLoop<H> {
                 _ if is_absent => (Obstacle::Unreachable, 0),
                 _ if peer.is_too_old => (Obstacle::TooOld, 0),
                 Standing::LeaderClosed => (Obstacle::LeaderClosed, 0),
+                Standing::Unconfirmed if is_uncontacted => (Obstacle::Uncontacted, 0),
+                Standing::Lacking { records } if is_uncontacted => (Obstacle::Uncontacted, records),
                 Standing::Unconfirmed => (Obstacle::Unconfirmed, 0),
                 Standing::Lacking { records } => (Obstacle::Lacking, records),
             };

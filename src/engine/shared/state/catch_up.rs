@@ -17,6 +17,8 @@ const FIRST_VERDICT: Duration = Duration::from_millis(2500);
 pub(crate) enum Obstacle {
     Lacking,
     Unconfirmed,
+    /// The leader answers this broker's requests, but has sent none of its own.
+    Uncontacted,
     // Nobody waits for the rest.
     Unreachable,
     LeaderClosed,
@@ -106,6 +108,15 @@ impl CatchUpVerdict {
                 &mut self.reasons,
                 format!("the comparison with {node} is not finished"),
             ),
+            Obstacle::Uncontacted => {
+                let more = (records > 0).then(|| format!(", and has {records} more records"));
+                let why = format!(
+                    "{node} has not connected to this broker{}; \
+                     if that lasts, check that it can resolve and reach this broker's internal-advertise",
+                    more.unwrap_or_default()
+                );
+                (&mut self.reasons, why)
+            }
             Obstacle::Unreachable => (&mut self.skipped, format!("{node} cannot be reached")),
             Obstacle::LeaderClosed => (
                 &mut self.skipped,
