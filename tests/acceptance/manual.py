@@ -182,6 +182,8 @@ def run_setup():
     certificates, settings, install, etcd, init, enable, create, token, publish, freeze, thaw = setup_blocks()
     terminals = [Terminal(host) for host in make_hosts()]
     reader = terminals[0]
+    # The README's first publish leaves such variables.
+    reader.run("export FELIX_CA_FILE=first/ca.pem FELIX_SERVER_NAME=localhost FELIX_CONFIG=first/peer.toml")
     reader.run(certificates + settings)
     copy_to_hosts("host-1/pki")
     on_each(terminals, install)
@@ -201,6 +203,7 @@ def run_setup():
         time.sleep(0.5)
     assert reader.run(publish) == FIRST_PUBLISH + "hello\n"
     reader.run(thaw + "felix-uring cluster status --wait")
+    assert reader.run("felix-uring status --ready --wait").count(": ready") == 3
     measure(reader)
 
 
