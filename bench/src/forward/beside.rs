@@ -58,6 +58,9 @@ pub(crate) struct BesideArgs {
     /// Most large batches in flight
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub large_in_flight: u16,
+    /// Send the large batches at normal priority; otherwise they use only idle CPU time, which a busy host lacks
+    #[arg(long)]
+    pub equal_priority: bool,
     /// The paths of the brokers' data and of the JSON report.
     #[command(flatten)]
     pub output: OutputArgs,
@@ -76,6 +79,10 @@ pub(crate) struct BesideRound {
     pub large_mb_per_s: f64,
     /// Acknowledged records of large batches, including those of the warm-up.
     pub large_records: u64,
+    /// Acknowledged small publishes without other load, including those of the warm-up.
+    pub alone_records: u64,
+    /// The same while large batches are sent.
+    pub beside_records: u64,
     /// The small publishes' latency split into client, ingress, link and owner, without other load.
     pub alone_stages: Stages,
     /// The same split of the small publishes' latency while large batches are sent.
@@ -132,6 +139,8 @@ fn measure(args: &BesideArgs) -> anyhow::Result<BesideReport> {
             alone_us,
             beside_us,
             large_records: large.tally.acked * u64::from(LARGE_BATCH),
+            alone_records: alone.tally.acked,
+            beside_records: beside.tally.acked,
             large_mb_per_s: large.meter.bytes() as f64 / large.meter.seconds() / 1e6,
         });
         small_ledger.absorb(alone.ledger);
@@ -197,7 +206,11 @@ impl BesideRun<'_> {
             batch: LARGE_BATCH,
             payload_bytes: LARGE_RECORD_BYTES,
             duration: self.args.duration + 2 * LEAD,
-            share: CpuShare::GivesWay,
+            share: if self.args.equal_priority {
+                CpuShare::Usual
+            } else {
+                CpuShare::GivesWay
+            },
             ..self.spec(destination, LARGE_SHARD)
         };
         let (progress, stop) = (Arc::<Progress>::default(), Arc::<AtomicBool>::default());
