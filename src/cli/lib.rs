@@ -90,7 +90,7 @@ enum Command {
     /// Check whether this host can run a broker
     Check(check::CheckArgs),
     /// Show what running brokers say about themselves
-    Status(status::StatusArgs),
+    Status(Box<status::StatusArgs>),
     /// Read or repair a data directory without a broker
     Log(log::LogArgs),
     /// Decode or encode protocol frames, one a line
