@@ -4,8 +4,8 @@
     bench/figures.py target/release/felix-bench DIR [SECTION...]
 
 DIR lies on the disk that is to be measured, and needs 10 GB. The report of each run stays there and is used again, so
-an interrupted call goes on where it stopped; empty DIR to measure again. A call takes about 15 minutes of an idle
-machine, and needs what `felix-bench peers`, `failover` and `--mtu` need.
+an interrupted call goes on where it stopped; empty DIR to measure again. A call takes about 20 minutes of an idle
+machine. It needs felix-uring beside felix-bench, and what `peers`, `failover`, `--mtu` and bench/gateway.py need.
 """
 
 import argparse
@@ -75,6 +75,14 @@ PEER_SHAPES = {
 }
 # Its `--systems` beside plain Redis, with the headings of their columns.
 PEER_SYSTEMS = {"forwarded": "Forwarded", "direct": "Direct", "redis-tls": "Redis with TLS", "nats": "NATS"}
+READ_SHAPES = {
+    "replay": "a replay of fresh singles, 256 shards",
+    "subscribers-batches": "live subscribers, batches",
+    "gets-50x1": "gets of 100 B, 50 clients with one in flight",
+    "gets-8x64": "the same, 512 in flight",
+    "puts-50x1": "puts of 100 B, 50 clients with one in flight",
+    "puts-8x64": "the same, 512 in flight",
+}
 
 
 class Runs:
@@ -101,7 +109,7 @@ class Runs:
             if any(host[key] != self.host[key] for key in ("commit", "cpu", "cpus", "kernel")):
                 sys.exit(f"{path} is of another build or machine than the other reports: empty {self.directory}")
             if not host["optimised"]:
-                sys.exit(f"{path} is of a debug build: use `cargo build --release -p felix-bench`")
+                sys.exit(f"{path} is of a debug build: use `cargo programs`")
         return report
 
     def plot(self, name: str) -> str:
@@ -265,6 +273,29 @@ def groups(runs: Runs) -> str:
     return table(["Workers", "Rate as a multiple of Redis's", "Records a second"], rows)
 
 
+def reads(runs: Runs) -> str:
+    flags = f"--systems direct,redis-tls,redis --rounds {ROUNDS} --duration 1s --warmup 300ms"
+    shapes = runs.report("reads", f"peers --shapes {','.join(READ_SHAPES)} {flags}")["shapes"]
+    rows = []
+    for title, shape in zip(READ_SHAPES.values(), shapes, strict=True):
+        systems = {system["system"]: system for system in shape["systems"]}
+        ratios = [spread(systems[name]["ratio_to_redis"]) for name in ("direct", "redis-tls")]
+        rows.append([title, *ratios, count(systems["direct"]["records_per_s"]["median"])])
+    return table(["Rate as a multiple of Redis's", "Direct", "Redis with TLS", "Direct, a second"], rows)
+
+
+def gateway(runs: Runs) -> str:
+    commit = short_run(runs, SHAPES[0], SHARDS)["host"]["commit"]
+    programs = runs.program.parent
+    if commit not in subprocess.check_output([programs / "felix-uring", "--version"], text=True):
+        sys.exit(f"{programs}/felix-uring is not of commit {commit}: use `cargo programs`")
+    path = runs.directory / "gateway.md"
+    if not path.exists():
+        script = ROOT / "bench/gateway.py"
+        path.write_bytes(subprocess.check_output([script, programs, "--data-dir", runs.directory / "data"]))
+    return path.read_text().strip()
+
+
 def replay(runs: Runs) -> str:
     rows = []
     for (name, flags), shards in itertools.product([("singles", SINGLES), ("batches", "")], (1, SHARDS)):
@@ -350,7 +381,9 @@ SECTIONS: dict[str, Callable[[Runs], str]] = {
         latency,
         sustained,
         groups,
+        reads,
         replay,
+        gateway,
         sweep,
         failover,
         tenants,

@@ -93,7 +93,7 @@ def measure(programs: Path, rounds: int, seconds: int) -> None:
         ours = partial(wrk, seconds, token=facts["token"])
         stream, key = f"{facts['gateway']}/v1/{STREAM}", f"{facts['gateway']}/v1/{CACHE}/keys/k"
         ours(1, "PUT", key, SINGLE)
-        print("| Load | Ratio | Requests a second | Those of the other |\n|---|---|---|---|")
+        print("| Load | Rate as a multiple of the other's | Requests a second | The other's |\n|---|---|---|---|")
         for count in (64, 500):
             publish = partial(ours, count, "POST", f"{stream}/records", SINGLE)
             append = partial(webdis, seconds, count, "PUT", "/XADD/s/*/v", SINGLE)

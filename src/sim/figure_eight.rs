@@ -10,7 +10,7 @@
 //!    had the record already and so lacks the third generation in its generation history.
 //!
 //! The operator always promotes a replica that has both the newest generation and the highest end offset (see
-//! `docs/emergencies.md`). The script only chooses which replicas the operator can reach.
+//! `docs/catalog-file.md`). The script only chooses which replicas the operator can reach.
 
 use super::core::CoreInput;
 use super::env::{Event, Fault};

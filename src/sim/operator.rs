@@ -1,4 +1,4 @@
-//! The operator of a cluster whose catalog is a file: replaces leaders by the rule in `docs/emergencies.md`.
+//! The operator of a cluster whose catalog is a file: replaces leaders by the rule in `docs/catalog-file.md`.
 //!
 //! The operator stops the old leader, and reads enough replicas' logs to overlap every majority. It promotes a replica
 //! that is certain to hold every acknowledged write, and gives the new generation to every broker, the stopped one

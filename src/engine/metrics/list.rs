@@ -270,7 +270,7 @@ metrics! {
         gauge catalog_revision "catalog_revision" "Revision of etcd that this broker has reached.";
         gauge catalog_planner "catalog_planner" "1 on the broker that is the elected planner.";
         gauge data_dir_lost "data_dir_lost" "Data directories that were removed or renamed while the broker was running.";
-        gauge catalog_version "catalog_version" "Version of the catalog in use.";
+        gauge catalog_version "catalog_version" "Counts the catalogs that this process has loaded, so it differs between brokers.";
     }
 }
 

@@ -1,4 +1,4 @@
-//! A broker's answer to a *survey*, a peer's periodic request for its clocks and retention limits. `docs/protocol.md`
+//! A broker's answer to a *survey*, a peer's periodic request for its clocks and retention limits. `docs/internals/peer-frames.md`
 //! gives the encoding.
 
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The names of the groups of each stream, as brokers tell them to each other. `docs/protocol.md` gives the encoding.
+//! The names of the groups of each stream, as brokers tell them to each other. `docs/internals/peer-frames.md` gives the encoding.
 //!
 //! A shard knows only the groups that have polled it. From these lists it learns of those that have yet to.
 

@@ -1,4 +1,4 @@
-//! Encodes the usage figures that a broker sends its peers for each tenant with quotas. See `docs/protocol.md`.
+//! Encodes the usage figures that a broker sends its peers for each tenant with quotas. See `docs/internals/peer-frames.md`.
 
 use bytes::{Buf, BufMut};
 use felix_uring_protocol::ids::TenantId;

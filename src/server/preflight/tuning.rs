@@ -96,7 +96,7 @@ pub(super) fn note_kernel_workers(facts: &dyn HostFacts, dir: &Path) -> Option<C
     Some(Check::ok("kernel-workers", current, needed))
 }
 
-/// Follows the table in `docs/tuning.md`.
+/// Follows the table in `docs/internals/tested-hosts.md`.
 fn kernel_worker_advice(kernel: KernelVersion, file_system: &str) -> Option<&'static str> {
     match ((kernel.major, kernel.minor), file_system) {
         ((..=5, _), "ext4" | "xfs") => Some(

@@ -354,7 +354,7 @@ impl<'a> Run<'a> {
     /// Whether every later leader must hold these committed records.
     ///
     /// A leader that sends no history also counts an equal cache record that a follower keeps under an older
-    /// generation. With a file that follower's vote does not protect it, as `docs/emergencies.md` warns.
+    /// generation. With a file that follower's vote does not protect it, as `docs/catalog-file.md` warns.
     fn must_survive(&self, records: &[Record]) -> bool {
         if self.variant.is_on_etcd || self.variant.is_stream || self.variant.sends_generations {
             return true;

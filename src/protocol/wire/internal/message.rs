@@ -1,4 +1,4 @@
-//! The messages of all kinds. `docs/protocol.md` gives the layouts of this broker's own.
+//! The messages of all kinds. `docs/internals/peer-frames.md` gives the layouts of this broker's own.
 //!
 //! Fields stand in wire order. Where several kinds share a layout, one struct carries it and the
 //! field that tells the kinds apart: `credential` chooses 1 or 22 and 11 or 23, `log` chooses
