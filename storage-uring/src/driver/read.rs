@@ -136,7 +136,10 @@ fn awaits_regrouping(core: &Core, log: LogRef, from: u64) -> bool {
     let state = core.machine.log_state(log);
     let tail = core.machine.durable_tail(log);
     let interval = state.index.interval(from, tail);
-    let is_awaited = |segment| core.machine.awaits_regrouping(segment, core.now_us());
+    let is_awaited = |segment| {
+        core.machine
+            .awaits_regrouping(state.id, segment, core.now_us())
+    };
     !core.stopped
         && !is_in_memory(state, from, tail)
         && interval.is_some_and(|interval| is_awaited(interval.newest.segment_id()))
@@ -388,7 +391,7 @@ async fn run(
     let mut core = permit.shared.core.borrow_mut();
     let now_us = core.now_us();
     core.machine
-        .on_read_used(segment, walk.used_bytes(), now_us);
+        .on_read_used(walk.log(), segment, walk.used_bytes(), now_us);
     result
 }
 

@@ -2,7 +2,8 @@
 //!
 //! The device reads far more than readers use when they take the logs of an interleaved segment one after another. Once
 //! that waste is a good part of what regrouping costs, the segment is *demanded*: it is sealed if it is still being written,
-//! and regrouped next. Bulk readers wait for that, since they would otherwise waste more in the meantime.
+//! and regrouped next. Bulk readers wait for that, since they would otherwise waste more in the meantime. But a few
+//! readers that are under way go on, because they read less than regrouping does.
 //!
 //! Invariants: a segment that nobody reads is never demanded; readers wait for at most [`PATIENCE_US`] after a demand.
 
@@ -10,6 +11,7 @@ use std::collections::BTreeMap;
 
 use super::CommitMachine;
 use super::regrouping::{LEAST_GAIN, ReadCost};
+use crate::name::LogId;
 use crate::survey::SegmentId;
 
 /// A segment is demanded once the device has read its size divided by this. The first of many readers that move through a
@@ -25,12 +27,21 @@ struct Reads {
     used_bytes: u64,
 }
 
+#[derive(Debug)]
+struct Demand {
+    since_us: u64,
+    /// The logs whose readers do not wait.
+    exempt: Vec<LogId>,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct ReadDemand {
     /// By segment; only those of this core that are not regrouped.
     reads: BTreeMap<u64, Reads>,
-    /// The demanded segments, each with the time of its demand.
-    demanded: BTreeMap<u64, u64>,
+    /// When each log was last read from such a segment, if that was within [`PATIENCE_US`].
+    readers: BTreeMap<LogId, u64>,
+    /// By segment.
+    demanded: BTreeMap<u64, Demand>,
     /// The ordinal of the last segment that was to be sealed for its readers.
     pub seals_ordinal: u64,
 }
@@ -68,12 +79,19 @@ impl CommitMachine {
     }
 
     /// Counts the bytes of the extents that a finished read has used.
-    pub(crate) fn on_read_used(&mut self, (core, segment): SegmentId, bytes: u64, now_us: u64) {
+    pub(crate) fn on_read_used(
+        &mut self,
+        log: LogId,
+        (core, segment): SegmentId,
+        bytes: u64,
+        now_us: u64,
+    ) {
         let reads = self.demand.reads.get_mut(&segment);
         let Some(reads) = reads.filter(|_| core == self.config.core) else {
             return;
         };
         reads.used_bytes += bytes;
+        self.demand.readers.insert(log, now_us);
         if reads.device_bytes < self.config.segment_bytes / WASTED_PARTS {
             return;
         }
@@ -82,7 +100,11 @@ impl CommitMachine {
         if !is_wasteful || self.demand.contains(segment) || !self.may_demand(segment) {
             return;
         }
-        self.demand.demanded.insert(segment, now_us);
+        let demand = Demand {
+            since_us: now_us,
+            exempt: self.few_readers(segment),
+        };
+        self.demand.demanded.insert(segment, demand);
         self.stats.segments_demanded += 1;
         if segment < self.durable_segment {
             self.reclaim.examine_again(segment);
@@ -102,11 +124,35 @@ impl CommitMachine {
         self.gains_by_regrouping(segment, cost) && !found.is_damaged && !self.is_short_of_space()
     }
 
-    /// Whether a bulk read of the segment should wait until it is regrouped.
-    pub(crate) fn awaits_regrouping(&self, (core, segment): SegmentId, now_us: u64) -> bool {
-        let since_us = self.demand.demanded.get(&segment);
+    /// The logs of a segment that are being read, if reading them one by one takes less than reading all of it.
+    fn few_readers(&self, segment: u64) -> Vec<LogId> {
+        let Some(found) = self.segments.get(segment) else {
+            return Vec::new();
+        };
+        let mut cost = ReadCost::default();
+        let mut logs = Vec::new();
+        for entry in found.logs.iter() {
+            if self.demand.readers.contains_key(&entry.log) {
+                cost.add(*entry, found.end);
+                logs.push(entry.log);
+            }
+            if cost.as_it_is >= found.end {
+                return Vec::new();
+            }
+        }
+        logs
+    }
+
+    /// Whether a bulk read of a log should wait until the segment is regrouped.
+    pub(crate) fn awaits_regrouping(
+        &self,
+        log: LogId,
+        (core, segment): SegmentId,
+        now_us: u64,
+    ) -> bool {
+        let holds = |it: &Demand| now_us < it.since_us + PATIENCE_US && !it.exempt.contains(&log);
         core == self.config.core
-            && since_us.is_some_and(|since_us| now_us < since_us + PATIENCE_US)
+            && self.demand.demanded.get(&segment).is_some_and(holds)
             && !self.reclaim.rewriting.is_paused()
             && !self.is_ending()
     }
@@ -119,9 +165,12 @@ impl CommitMachine {
     /// Seals a demanded segment that is still being written, and drops the demands that have come to nothing.
     pub(super) fn follow_demand(&mut self, wall_us: u64, now_us: u64) {
         let rewriting = &self.reclaim.rewriting;
-        self.demand.demanded.retain(|segment, since_us| {
-            now_us < *since_us + PATIENCE_US || rewriting.has_candidate(*segment)
+        self.demand.demanded.retain(|segment, demand| {
+            now_us < demand.since_us + PATIENCE_US || rewriting.has_candidate(*segment)
         });
+        self.demand
+            .readers
+            .retain(|_, last_us| now_us < *last_us + PATIENCE_US);
         if !self.demand.contains(self.durable_segment) || !self.is_idle() || self.is_ending() {
             return;
         }

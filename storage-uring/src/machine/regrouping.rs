@@ -20,7 +20,7 @@ pub(super) const LEAST_GAIN: u64 = 3;
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ReadCost {
     logs: u32,
-    as_it_is: u64,
+    pub as_it_is: u64,
     regrouped: u64,
 }
 

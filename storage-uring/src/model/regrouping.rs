@@ -7,14 +7,18 @@ use super::rewritten_damage::check_damaged;
 use super::{Rng, SimOptions, payload, recover};
 use crate::format::piece_order::PieceOrder;
 use crate::machine::ControlEvent;
+use crate::name::LogId;
 use crate::rewrite::RewriteFault;
 
 const SHARDS: u32 = 12;
+/// A log with one record, in the first segment.
+const SPARSE: u32 = SHARDS + 1;
 const DELAY_US: u64 = 1000;
 
 /// Full segments in which tiny records and events of many logs alternate.
 fn interleaved(rng: &mut Rng) -> World {
     let mut world = World::new(SimOptions::default());
+    world.append(SPARSE, &[payload(&mut Rng(1), 20)]);
     for round in 0..160 {
         for shard in 0..SHARDS {
             world.append(shard, &[payload(rng, 20)]);
@@ -77,29 +81,46 @@ fn a_sealed_segment_is_regrouped_once_and_only_after_the_delay() {
     assert_eq!(regroup(&mut world, 2 * DELAY_US), 0, "a start knows them");
 }
 
-/// Tells the machine that the device has read all of a segment for readers that used `used_bytes`.
-fn read_segment(world: &mut World, segment: u64, used_bytes: u64) {
-    let bytes = world.sim.durable[&segment].len() as u64;
-    world.sim.machine.on_device_read((0, segment), bytes);
-    world.sim.machine.on_read_used((0, segment), used_bytes, 0);
+fn id_of(world: &mut World, shard: u32) -> LogId {
+    let log = world.log(shard).0;
+    world.sim.machine.log_state(log).id
+}
+
+/// Tells the machine that the device has read all of the first segment for a reader of `log` that used `used_bytes`.
+fn read_segment(world: &mut World, log: LogId, used_bytes: u64) {
+    let bytes = world.sim.durable[&1].len() as u64;
+    world.sim.machine.on_device_read((0, 1), bytes);
+    world.sim.machine.on_read_used(log, (0, 1), used_bytes, 0);
+}
+
+#[test]
+fn a_reader_of_a_small_part_does_not_wait_for_the_regrouping_that_it_has_caused() {
+    let mut world = interleaved(&mut Rng(94));
+    world.sim.machine.regroup_after(Some(DELAY_US));
+    let [reading, later] = [SPARSE, 0].map(|shard| id_of(&mut world, shard));
+    read_segment(&mut world, reading, 100);
+    assert!(!world.sim.machine.awaits_regrouping(reading, (0, 1), 0));
+    assert!(world.sim.machine.awaits_regrouping(later, (0, 1), 0));
 }
 
 #[test]
 fn a_young_segment_is_regrouped_only_if_its_readers_waste_the_disk() {
     let mut world = interleaved(&mut Rng(94));
-    read_segment(&mut world, 1, 100);
+    let log = id_of(&mut world, 0);
+    read_segment(&mut world, log, 100);
     assert!(!world.sim.machine.has_read_demand(), "it is off at first");
     world.sim.machine.regroup_after(Some(DELAY_US));
-    read_segment(&mut world, 1, u32::MAX.into());
+    read_segment(&mut world, log, u32::MAX.into());
     assert_eq!(regroup(&mut world, DELAY_US / 2), 0);
 
-    read_segment(&mut world, 1, 100);
-    let is_awaited = |world: &World, now_us| world.sim.machine.awaits_regrouping((0, 1), now_us);
+    read_segment(&mut world, log, 100);
+    let is_awaited =
+        |world: &World, now_us| world.sim.machine.awaits_regrouping(log, (0, 1), now_us);
     assert!(is_awaited(&world, 0));
     assert!(!is_awaited(&world, 6_000_000), "readers do not wait long");
     assert_eq!(regroup(&mut world, DELAY_US / 2), 1);
     assert!(!is_awaited(&world, 0));
-    read_segment(&mut world, 1, 100);
+    read_segment(&mut world, log, 100);
     assert!(!world.sim.machine.has_read_demand(), "once is enough");
     world.check(&recover(world.sim.durable.clone()));
 }
