@@ -35,9 +35,9 @@ impl Sockets {
         if let Some(endpoint) = least_used.filter(|_| all.len() >= MAX_SOCKETS) {
             return Ok(endpoint.clone());
         }
-        Ok(all
-            .push_mut(endpoint_for(remote, receive_buffer_bytes)?)
-            .clone())
+        let new = endpoint_for(remote, receive_buffer_bytes)?;
+        all.push(new.clone());
+        Ok(new)
     }
 }
 

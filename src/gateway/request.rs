@@ -9,6 +9,7 @@ use bytes::Bytes;
 use felix_uring_protocol::limits::MAX_CREDENTIAL_BYTES;
 use felix_uring_protocol::text::without_byte_order_mark;
 use felix_uring_protocol::wire::client::ErrorCode;
+use futures_util::future::LocalBoxFuture;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use http_body_util::BodyExt;
@@ -133,24 +134,24 @@ async fn serve(
     Ok(answer)
 }
 
-/// Every connection has room for this future, so the large ones are boxed.
-async fn dispatch(operation: Operation, call: Call<'_>) -> Result<Answer, Problem> {
+/// Boxed, so that an idle connection holds no room for the largest handler.
+fn dispatch(operation: Operation, call: Call<'_>) -> LocalBoxFuture<'_, Result<Answer, Problem>> {
     match operation {
-        Operation::DescribeStream => Box::pin(records::describe(call)).await,
-        Operation::Publish => publish::one(call).await,
-        Operation::PublishBatch => publish::batch(call).await,
-        Operation::ReadPage => Box::pin(records::page(call)).await,
-        Operation::Follow => Box::pin(events::follow(call)).await,
-        Operation::Poll => groups::poll(call).await,
-        Operation::Next => groups::next(call).await,
+        Operation::DescribeStream => Box::pin(records::describe(call)),
+        Operation::Publish => Box::pin(publish::one(call)),
+        Operation::PublishBatch => Box::pin(publish::batch(call)),
+        Operation::ReadPage => Box::pin(records::page(call)),
+        Operation::Follow => Box::pin(events::follow(call)),
+        Operation::Poll => Box::pin(groups::poll(call)),
+        Operation::Next => Box::pin(groups::next(call)),
         Operation::Ack | Operation::Nack | Operation::Extend => {
-            Box::pin(groups::settle(operation, call)).await
+            Box::pin(groups::settle(operation, call))
         }
-        Operation::Get => Box::pin(caches::get(call)).await,
-        Operation::Put => Box::pin(caches::put(call)).await,
-        Operation::Delete => Box::pin(caches::delete(call)).await,
-        Operation::ReadCounter => Box::pin(caches::read_counter(call)).await,
-        Operation::AddToCounter => Box::pin(caches::add_to_counter(call)).await,
+        Operation::Get => Box::pin(caches::get(call)),
+        Operation::Put => Box::pin(caches::put(call)),
+        Operation::Delete => Box::pin(caches::delete(call)),
+        Operation::ReadCounter => Box::pin(caches::read_counter(call)),
+        Operation::AddToCounter => Box::pin(caches::add_to_counter(call)),
         Operation::Ready | Operation::Metrics | Operation::Describe => {
             unreachable!("these need no session")
         }
