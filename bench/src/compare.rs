@@ -378,8 +378,19 @@ pub(crate) fn run_compare(args: &CompareArgs, out: &mut dyn Write) -> Result<(),
 
 fn compare([a, b]: [&Value; 2], shows_all: bool, out: &mut dyn Write) -> std::io::Result<()> {
     let [first, second] = [a, b].map(BrokerFacts::of_report);
-    let mut before = broker_settings(&first);
-    let after = broker_settings(&second);
+    // A run against a running cluster knows only the brokers that `--admin` has named.
+    let is_partial = |report: &Value, known: &[BrokerFacts]| {
+        !known.is_empty() && report["workload"]["brokers"].as_u64() > Some(known.len() as u64)
+    };
+    let is_partial = is_partial(a, &first) || is_partial(b, &second);
+    let comparable = |own: &[BrokerFacts], other: &[BrokerFacts]| {
+        let is_in_both = |broker: &BrokerFacts| other.iter().any(|it| it.node_id == broker.node_id);
+        let mut own = own.to_vec();
+        own.retain(|broker| !is_partial || is_in_both(broker));
+        broker_settings(&own)
+    };
+    let mut before = comparable(&first, &second);
+    let after = comparable(&second, &first);
     // Another number of cores implies other CPUs.
     if before
         .iter()
@@ -398,6 +409,11 @@ fn compare([a, b]: [&Value; 2], shows_all: bool, out: &mut dyn Write) -> std::io
     )?;
     if a["schema"] != b["schema"] {
         eprintln!("felix-bench: the two runs have different forms; ratios may mean little");
+    }
+    if is_partial {
+        eprintln!(
+            "felix-bench: a run lacks the admin ports of some brokers, and so their settings and CPU time"
+        );
     }
     if !load.is_empty() {
         eprintln!(
@@ -522,6 +538,17 @@ mod tests {
         ] {
             assert_eq!(first_line(&before, &after), sentence);
         }
+    }
+
+    #[test]
+    fn a_broker_whose_admin_port_was_left_out_is_no_change() {
+        let mut some = run(1, 128, 16, 100);
+        some["workload"]["brokers"] = json!(2);
+        let mut all = some.clone();
+        let mut other = run(4, 32, 16, 100)["cluster"][0].take();
+        other["node_id"] = json!("other");
+        all["cluster"].as_array_mut().unwrap().push(other);
+        assert!(first_line(&all, &some).starts_with("Neither the brokers"));
     }
 
     #[test]

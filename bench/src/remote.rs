@@ -272,16 +272,23 @@ impl Remote {
                     "cache"
                 };
                 LoadError::Refused(format!(
-                    "there is no {kind} {:?}; name one with --{kind}, or in full",
+                    "there is no {kind} {:?}; create it, or name one with --{kind} or in full",
                     args.stream
                 ))
             })?;
         plan.addr = addrs[0];
+        let admins = ask_admins(&args.admin).map_err(setup)?;
+        let (asked, brokers) = (admins.len(), layout.brokers.len());
+        if (1..brokers).contains(&asked) {
+            eprintln!(
+                "felix-bench: warning: the brokers' figures and the advice cover only {asked} of {brokers} brokers; give all to --admin"
+            );
+        }
         Ok(Self {
             plan,
             layout,
             addrs,
-            admins: ask_admins(&args.admin).map_err(setup)?,
+            admins,
         })
     }
 
