@@ -99,7 +99,7 @@ impl Pool {
         links.retain(|link| !link.has_ended());
         if links.len() >= self.max_links {
             let why = format!(
-                "all {} connections to {addr} carry {STREAMS_PER_LINK} QUIC streams; use fewer tokens at once, \
+                "all {} connections to {addr} carry {STREAMS_PER_LINK} QUIC streams; use fewer tokens or groups at once, \
                  or raise the gateway's --max-broker-connections",
                 self.max_links
             );

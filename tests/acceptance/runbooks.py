@@ -356,15 +356,16 @@ def recover_from_bad_deploy(blocks):
     look, skip, correct, replay = blocks
     set_up_cluster()
     queue = "--keep-for billing --max-backlog-bytes 1MiB --group-max-attempts 1 --group-visibility-timeout 10m"
-    run_step(f"felix-uring cluster set stream/t1/default/events {queue} --yes --wait")
-    group = (*EVENTS, 0, "billing")
+    run_step(f"felix-uring cluster create stream/t1/default/jobs --shards 3 --replicas 3 {queue} --yes --wait")
+    stream = "t1", "default", "jobs"
+    group = (*stream, 0, "billing")
     with connect() as client:
 
         def poll():
             return {bytes(it.payload): it for it in client.group_poll(*group, consumer="pod-17", wait=5)}
 
         for payload in b"first", b"refused", b"5 EURO", b"hangs", b"last":
-            client.publish(*EVENTS, payload)
+            client.publish(*stream, payload)
         jobs = poll()
         for payload in b"refused", b"5 EURO":
             client.group_nack(*group, jobs[payload])
