@@ -4,7 +4,7 @@
     bench/figures.py target/release/felix-bench DIR [SECTION...]
 
 DIR lies on the disk that is to be measured, and needs 10 GB. The report of each run stays there and is used again, so
-an interrupted call goes on where it stopped; empty DIR to measure again. A call takes about 20 minutes of an idle
+an interrupted call goes on where it stopped; empty DIR to measure again. A call takes about 30 minutes of an idle
 machine. It needs felix-uring beside felix-bench, and what `peers`, `failover`, `--mtu` and bench/gateway.py need.
 """
 
