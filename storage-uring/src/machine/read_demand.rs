@@ -3,7 +3,7 @@
 //! The device reads far more than readers use when they take the logs of an interleaved segment one after another. Once
 //! that waste is a good part of what regrouping costs, the segment is *demanded*: it is sealed if it is still being written,
 //! and regrouped next. Bulk readers wait for that, since they would otherwise waste more in the meantime. But a few
-//! readers that are under way go on, because they read less than regrouping does.
+//! readers read less than regrouping does, so they demand nothing until another one comes, and never wait.
 //!
 //! Invariants: a segment that nobody reads is never demanded; readers wait for at most [`PATIENCE_US`] after a demand.
 
@@ -25,6 +25,8 @@ const PATIENCE_US: u64 = 5_000_000;
 struct Reads {
     device_bytes: u64,
     used_bytes: u64,
+    /// The few logs whose readers have wasted enough for a demand. A reader of any other log makes it.
+    wasteful: Vec<LogId>,
 }
 
 #[derive(Debug)]
@@ -92,17 +94,28 @@ impl CommitMachine {
         };
         reads.used_bytes += bytes;
         self.demand.readers.insert(log, now_us);
-        if reads.device_bytes < self.config.segment_bytes / WASTED_PARTS {
+        if reads.device_bytes < self.config.segment_bytes / WASTED_PARTS
+            || reads.wasteful.contains(&log)
+        {
             return;
         }
         let is_wasteful = reads.device_bytes >= LEAST_GAIN * reads.used_bytes;
-        self.demand.reads.remove(&segment);
+        let Some(mut reads) = self.demand.reads.remove(&segment) else {
+            return;
+        };
         if !is_wasteful || self.demand.contains(segment) || !self.may_demand(segment) {
             return;
         }
+        if reads.wasteful.is_empty() {
+            reads.wasteful = self.few_readers(segment);
+            if !reads.wasteful.is_empty() {
+                self.demand.reads.insert(segment, reads);
+                return;
+            }
+        }
         let demand = Demand {
             since_us: now_us,
-            exempt: self.few_readers(segment),
+            exempt: reads.wasteful,
         };
         self.demand.demanded.insert(segment, demand);
         self.stats.segments_demanded += 1;

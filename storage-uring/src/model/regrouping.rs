@@ -94,11 +94,14 @@ fn read_segment(world: &mut World, log: LogId, used_bytes: u64) {
 }
 
 #[test]
-fn a_reader_of_a_small_part_does_not_wait_for_the_regrouping_that_it_has_caused() {
+fn a_reader_of_a_small_part_neither_demands_regrouping_nor_waits_for_it() {
     let mut world = interleaved(&mut Rng(94));
     world.sim.machine.regroup_after(Some(DELAY_US));
     let [reading, later] = [SPARSE, 0].map(|shard| id_of(&mut world, shard));
     read_segment(&mut world, reading, 100);
+    read_segment(&mut world, reading, 100);
+    assert!(!world.sim.machine.has_read_demand());
+    read_segment(&mut world, later, 100);
     assert!(!world.sim.machine.awaits_regrouping(reading, (0, 1), 0));
     assert!(world.sim.machine.awaits_regrouping(later, (0, 1), 0));
 }
