@@ -11,7 +11,7 @@ use quinn::{Endpoint, TokioRuntime, TransportConfig};
 /// quinn takes 3 MB for each socket. Several let a broker spread the connections over its cores.
 pub(crate) const MAX_SOCKETS: usize = 32;
 
-/// The sockets of a dialler and its clones. Connections share one only beyond [`MAX_SOCKETS`].
+/// The sockets of a dialler and its clones. Connections share one only beyond `MAX_SOCKETS`.
 #[derive(Clone, Default)]
 pub struct Sockets(Arc<Mutex<Vec<Endpoint>>>);
 
