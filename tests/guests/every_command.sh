@@ -33,6 +33,7 @@ run frame decode --protocol internal <frame.hex
 
 echo "felix-uring cluster up"
 echo "felix-uring serve, by cluster up"
+echo "felix-uring gateway, by cluster up"
 felix-uring cluster up --nodes 3 --dir up --catalog etcd --json -- --prewritten-segments 1 >report &
 up=$!
 trap 'kill "$up" 2>/dev/null || true' EXIT
@@ -62,6 +63,8 @@ run group delete "$jobs" workers --yes
 run cache put "$cache" greeting hello
 run cache get "$cache" greeting
 run cache delete "$cache" greeting
+run cache add "$cache" visits 1
+run cache counter "$cache" visits
 run trim "$jobs" --before 1 --yes
 
 run backup create backups
