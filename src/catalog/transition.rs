@@ -16,7 +16,7 @@ type Fault = (String, String);
 /// higher generation, a stream changes its shard count or its mapping of keys to shards, or a stream or cache is
 /// removed without raising the `generation` at the top of the file.
 pub fn check_transition(running: &Catalog, next: &Catalog) -> Result<(), CatalogErrors> {
-    CatalogErrors::unless_empty(faults(&Layout::of(running), next, generation_fault))
+    CatalogErrors::unless_empty(faults(&Layout::of(running), next, &generation_fault))
 }
 
 /// The errors in going from the shard placement `before` to the catalog `next`. `of_shard` gives the error, if any, for
@@ -24,7 +24,7 @@ pub fn check_transition(running: &Catalog, next: &Catalog) -> Result<(), Catalog
 pub fn faults(
     before: &Layout,
     next: &Catalog,
-    of_shard: impl Fn(&ShardChange) -> Option<Fault>,
+    of_shard: &dyn Fn(&ShardChange) -> Option<Fault>,
 ) -> Vec<CatalogError> {
     let mut errors = removal_faults(before, next);
     for spec in &next.sharded {

@@ -288,7 +288,7 @@ fn plan(in_force: &InForce, next: &Catalog, lines: &mut Vec<String>) -> Result<(
         ));
     }
     lines.push(format!("shards that move: {}", moves.len()));
-    let errors = faults(before, next, |change| shard_fault(change, None));
+    let errors = faults(before, next, &|change| shard_fault(change, None));
     CatalogErrors::unless_empty(errors).map_err(CommandError::usage)
 }
 

@@ -194,7 +194,7 @@ impl<'a> Placer<'a> {
             trouble(id, nodes[to]) <= trouble(id, nodes[from])
         });
         self.0
-            .spread_leaders(&mut stream, |id, to| !view.is_full(nodes[to], id));
+            .spread_leaders(&mut stream, &|id, to| !view.is_full(nodes[to], id));
         stream[0].shards.iter().map(|it| self.0.names(it)).collect()
     }
 }

@@ -148,7 +148,7 @@ impl View {
         let stuck = BTreeSet::from_iter(stuck.map(|shard| shard.id.clone()));
         let is_away = balancer.is_away.clone();
         let spreads_stand_ins = self.spreads_stand_ins();
-        balancer.spread_leaders(streams, |id, to| {
+        balancer.spread_leaders(streams, &|id, to| {
             !stuck.contains(id) && (spreads_stand_ins || !is_away[to])
         });
     }

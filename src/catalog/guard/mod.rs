@@ -185,7 +185,7 @@ impl Guard {
                 before.names.insert(title, shape.clone());
             }
         }
-        errors.extend(faults(&before, next, |change| {
+        errors.extend(faults(&before, next, &|change| {
             shard_fault(change, Some(&self.node)).filter(|_| !known.may_be_correction(change))
         }));
         let mut explained = known.declared_again(next);
@@ -229,7 +229,7 @@ impl Guard {
             errors.push(next.error(None, cause, remedy.into()));
         }
         before.names.retain(|title, _| declared.contains_key(title));
-        errors.extend(faults(&before, next, generation_fault));
+        errors.extend(faults(&before, next, &generation_fault));
         errors
     }
 

@@ -33,7 +33,7 @@ pub(super) fn catalog_text(
     let newest = newest_generation(&before);
     let text = pinned_at(newest)?;
     let catalog = Catalog::of_text(path, &text).map_err(unusable)?;
-    match faults(&before, &catalog, |change| shard_fault(change, None)).is_empty() {
+    match faults(&before, &catalog, &|change| shard_fault(change, None)).is_empty() {
         true => Ok(text),
         false => pinned_at(newest + 1),
     }

@@ -179,7 +179,7 @@ impl Balancer<'_> {
     pub(super) fn trade_leaders(
         &mut self,
         streams: &mut [Stream],
-        may_lead: &impl Fn(&ShardId, usize) -> bool,
+        may_lead: &dyn Fn(&ShardId, usize) -> bool,
     ) {
         if !self.has_cores() {
             return;

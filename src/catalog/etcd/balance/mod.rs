@@ -218,7 +218,7 @@ impl<'a> Balancer<'a> {
     pub(super) fn spread_leaders(
         &mut self,
         streams: &mut [Stream],
-        may_lead: impl Fn(&ShardId, usize) -> bool,
+        may_lead: &dyn Fn(&ShardId, usize) -> bool,
     ) {
         loop {
             self.spread(streams, Role::Leader, &mut |_, shard, _, to| {
@@ -227,16 +227,16 @@ impl<'a> Balancer<'a> {
             let before = self.moves;
             for stream in streams.iter_mut().filter(|it| it.shards.len() > 1) {
                 let helps = |from, to| self.gain(stream, Role::Leader, from, to).is_some();
-                for (from, to, shard) in find_chain(hand_overs(stream, &may_lead), helps) {
+                for (from, to, shard) in find_chain(hand_overs(stream, may_lead), helps) {
                     self.exchange(stream, shard, from, to);
                 }
             }
-            self.pass_on(streams, &may_lead, Aim::EvenTotals);
+            self.pass_on(streams, may_lead, Aim::EvenTotals);
             if self.relieves_overload {
-                self.pass_on(streams, &may_lead, Aim::NoOverload);
+                self.pass_on(streams, may_lead, Aim::NoOverload);
             }
             if self.moves == before {
-                self.trade_leaders(streams, &may_lead);
+                self.trade_leaders(streams, may_lead);
             }
             if self.moves == before {
                 return;
@@ -248,7 +248,7 @@ impl<'a> Balancer<'a> {
     fn pass_on(
         &mut self,
         streams: &mut [Stream],
-        may_lead: &impl Fn(&ShardId, usize) -> bool,
+        may_lead: &dyn Fn(&ShardId, usize) -> bool,
         aim: Aim,
     ) {
         let allowed = streams.iter().enumerate().flat_map(|(at, stream)| {
@@ -385,7 +385,7 @@ type HandOver<Shard> = (usize, usize, Shard);
 
 fn hand_overs<'s>(
     stream: &'s Stream,
-    may_lead: &'s impl Fn(&ShardId, usize) -> bool,
+    may_lead: &'s dyn Fn(&ShardId, usize) -> bool,
 ) -> impl Iterator<Item = HandOver<usize>> + 's {
     stream
         .shards

@@ -136,7 +136,7 @@ impl Leaders {
 
     fn choose(&self, facts: Facts<'_>) -> Choices {
         let Some(return_after) = facts.view.return_after() else {
-            return facts.choose_leaders(self, Some(self.turn), |_, _| false);
+            return facts.choose_leaders(self, Some(self.turn), &|_, _| false);
         };
         let has_run_for = |node: &NodeId, time| {
             let since = facts.presence.registered_at(node);
@@ -150,7 +150,7 @@ impl Leaders {
             .filter(|preferred| !has_run_for(preferred, return_after))
             .collect();
         let pause = return_after.min(DISKS_ARE_KNOWN);
-        facts.choose_leaders(self, Some(self.turn), |id, node| {
+        facts.choose_leaders(self, Some(self.turn), &|id, node| {
             !waiting.contains(node)
                 && has_run_for(node, pause)
                 && self
@@ -238,7 +238,7 @@ impl Facts<'_> {
         &self,
         balancer: &mut Balancer<'_>,
         earlier: &Leaders,
-        is_trusted: impl Fn(&ShardId, &NodeId) -> bool,
+        is_trusted: &dyn Fn(&ShardId, &NodeId) -> bool,
     ) -> Vec<Stream> {
         let view = self.view;
         let may_relieve = view.relieves_leaders();
@@ -290,7 +290,7 @@ impl Facts<'_> {
         &self,
         earlier: &Leaders,
         turn: Option<usize>,
-        is_trusted: impl Fn(&ShardId, &NodeId) -> bool,
+        is_trusted: &dyn Fn(&ShardId, &NodeId) -> bool,
     ) -> Choices {
         let view = self.view;
         let mut balancer = Balancer::for_stand_ins(view);
@@ -304,7 +304,7 @@ impl Facts<'_> {
         let count = batches.len();
         for (number, batch) in batches.enumerate() {
             if turn.is_none_or(|turn| turn % count == number) {
-                balancer.spread_leaders(batch, |_, _| true);
+                balancer.spread_leaders(batch, &|_, _| true);
                 balancer.relieve(batch);
             }
         }
@@ -401,7 +401,7 @@ impl View {
             presence: &Presence::default(),
             now: MonoTime::ZERO,
         };
-        let choices = facts.choose_leaders(&Leaders::default(), None, |_, _| true);
+        let choices = facts.choose_leaders(&Leaders::default(), None, &|_, _| true);
         let is_awaited = |id: &&ShardId| {
             let state = &self.shards[*id];
             self.is_away(&state.target()[0]) && self.can_move(id, state.replicas.iter())
