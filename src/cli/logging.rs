@@ -3,7 +3,10 @@
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, ValueEnum};
 use felix_uring_server::config::{Config, ServeArgs};
-use tracing_subscriber::filter::EnvFilter;
+use felix_uring_server::logging::{Stderr, parse_filter};
+use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::layer::{Layer, SubscriberExt};
+use tracing_subscriber::util::SubscriberInitExt;
 
 use super::exit::CommandError;
 
@@ -67,25 +70,24 @@ impl LogArgs {
 
     /// Installs the subscriber; a second call in one process changes nothing.
     pub(crate) fn install(&self) -> Result<(), CommandError> {
-        let filter = EnvFilter::builder().parse(&self.filter).map_err(|error| {
+        let mut filter = parse_filter(&self.filter).map_err(|error| {
             CommandError::usage(format!(
                 "--log {:?} is not a filter: {error}; write a level (error, warn, info, debug, trace) or module=level pairs separated by commas",
                 self.filter
             ))
         })?;
         // quinn-udp announces that it halts segmentation offload, a decision that is not its to take here.
-        let filter = match "quinn_udp=off".parse() {
-            Ok(quiet) if !self.filter.contains("quinn_udp") => filter.add_directive(quiet),
-            Ok(_) | Err(_) => filter,
+        if !self.filter.contains("quinn_udp") {
+            filter = filter.with_target("quinn_udp", LevelFilter::OFF);
+        }
+        let lines = tracing_subscriber::fmt::layer().with_writer(|| Stderr);
+        let lines = match self.log_format {
+            LogFormat::Text => lines.with_ansi(false).boxed(),
+            LogFormat::Json => lines.json().boxed(),
         };
-        let builder = tracing_subscriber::fmt()
-            .with_env_filter(filter)
-            .with_writer(|| felix_uring_server::logging::Stderr);
+        let subscriber = tracing_subscriber::registry().with(lines).with(filter);
         // An error only says that a subscriber is installed already, by the program we run in.
-        let _ = match self.log_format {
-            LogFormat::Text => builder.with_ansi(false).try_init(),
-            LogFormat::Json => builder.json().try_init(),
-        };
+        let _ = subscriber.try_init();
         Ok(())
     }
 }

@@ -4,8 +4,8 @@
 //! full name is written the first time a log appears in a segment; if two names have the same id, opening the second
 //! log fails.
 
+use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 /// The most bytes of an encoded log name, as stored in an extent.
 pub const MAX_NAME_BYTES: usize = 2048;
@@ -145,9 +145,9 @@ impl LogId {
 
     /// The id of the log whose name `LogName::encode` encodes as `encoded`.
     pub(crate) fn of_encoded(encoded: &[u8]) -> Self {
-        let digest = Sha256::digest(encoded);
+        let digest = digest(&SHA256, encoded);
         let mut first = [0u8; 8];
-        first.copy_from_slice(&digest[..8]);
+        first.copy_from_slice(&digest.as_ref()[..8]);
         Self(u64::from_be_bytes(first))
     }
 }
@@ -176,6 +176,11 @@ mod tests {
         let mut longer = encoded;
         longer.push(0);
         assert_eq!(LogName::decode(&longer), None);
+    }
+
+    #[test]
+    fn an_id_is_the_one_that_segments_store() {
+        assert_eq!(sample().id(), LogId(0x0f7f_968c_5423_8db8));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use felix_uring_protocol::ids::NodeId;
 use shard_executor::topology::{CoreRequest, CoreRequestError};
 use storage_uring::{StorageConfig, SyncMethod};
-use tracing_subscriber::filter::{EnvFilter, LevelFilter};
+use tracing_subscriber::filter::LevelFilter;
 
 use super::core_settings::read_core;
 use super::error::ConfigError;
@@ -318,9 +318,9 @@ fn check_logging(reader: &ValueReader) {
         found.text.trim(),
         "write error, warn, info, debug or trace, or module=level pairs",
     );
-    // `EnvFilter` reads any word that is not a level as a module name, so "warning" would turn logging off.
+    // A filter reads any word that is not a level as a module name, so "warning" would turn logging off.
     let is_stray_word = !text.contains(['=', ',']) && text.parse::<LevelFilter>().is_err();
-    if let Err(error) = EnvFilter::try_new(text) {
+    if let Err(error) = crate::logging::parse_filter(text) {
         reader.wrong("log", &format!("is not a filter: {error}"), remedy);
     } else if is_stray_word && matches!(found.origin, Origin::File(..)) {
         reader.wrong("log", "is not a level", remedy);

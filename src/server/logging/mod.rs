@@ -2,8 +2,10 @@
 //! have written.
 
 mod escape;
+mod filter;
 mod stderr;
 
 pub use escape::one_line;
+pub use filter::parse_filter;
 pub(crate) use stderr::dropped_lines;
 pub use stderr::{Stderr, flush, start_writer, write_line};
