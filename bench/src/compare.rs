@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use felix_uring_cli::CommandError;
+use felix_uring_cli::{CommandError, output_error};
 use serde_json::Value;
 
 use crate::report::{BrokerFacts, count, describe_brokers, micros, read_json};
@@ -373,7 +373,7 @@ fn write_headlines(
 
 pub(crate) fn run_compare(args: &CompareArgs, out: &mut dyn Write) -> Result<(), CommandError> {
     let (a, b) = (read(&args.a)?, read(&args.b)?);
-    compare([&a, &b], args.all, out).map_err(CommandError::failed)
+    compare([&a, &b], args.all, out).map_err(output_error)
 }
 
 fn compare([a, b]: [&Value; 2], shows_all: bool, out: &mut dyn Write) -> std::io::Result<()> {

@@ -83,7 +83,7 @@ impl CommandError {
 }
 
 /// Standard output that is gone (a closed pipe) ends a command quietly, as it does for `cat`.
-pub(super) fn output_error(error: std::io::Error) -> CommandError {
+pub fn output_error(error: std::io::Error) -> CommandError {
     match error.kind() {
         std::io::ErrorKind::BrokenPipe => CommandError::new(Exit::Done, ""),
         _ => CommandError::failed(format!("standard output: {error}")),

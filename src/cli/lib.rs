@@ -39,7 +39,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub use data::{read_token, signals};
-pub use exit::{CommandError, EXIT_HELP, Exit};
+pub use exit::{CommandError, EXIT_HELP, Exit, output_error};
 pub use generate::GenerateArgs;
 pub(crate) use logging::LogArgs;
 pub use logging::LogFormat;

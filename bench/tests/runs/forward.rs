@@ -38,6 +38,11 @@ fn a_forwarded_run_is_verified_and_reported() {
     let compared = bench(&["compare", "--all", path, path]);
     assert!(compared.status.success(), "{}", text(&compared));
     assert!(text(&compared).contains("result.records_per_s"));
+    let (_, closed) = std::io::pipe().unwrap();
+    let mut into_head = std::process::Command::new(env!("CARGO_BIN_EXE_felix-bench"));
+    into_head.args(["compare", path, path]).stdout(closed);
+    let cut_off = into_head.output().unwrap();
+    assert!(cut_off.status.success(), "{}", text(&cut_off));
     let drawn = bench(&["plot", path]);
     assert!(drawn.status.success(), "{}", text(&drawn));
     let svg = std::fs::read_to_string(dir.path().join("run.svg")).unwrap();
