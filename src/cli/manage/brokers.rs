@@ -41,16 +41,16 @@ pub(super) fn client() -> &'static AdminClient {
 /// The admin address of every broker in the catalog, and the credentials for them. Fails rather than leave a broker out,
 /// because a check of the others would pass for one of the cluster.
 pub(crate) fn admin_ports(catalog: &EtcdArgs) -> super::Result<(Vec<String>, AdminArgs)> {
-    let refuse = |why: &str| {
-        CommandError::usage(format!(
-            "{why}\nname the brokers' admin addresses, as in `felix-uring status 127.0.0.1:5002`"
-        ))
-    };
+    const REMEDY: &str =
+        "name the brokers' admin addresses, as in `felix-uring status 127.0.0.1:5002`";
+    let refuse = |why: &str| CommandError::usage(format!("{why}\n{REMEDY}"));
     if catalog.file().is_some() {
         return Err(refuse("a catalog file has no admin addresses"));
     }
     let (settings, admin) = (catalog.settings()).map_err(|errors| refuse(&errors.to_string()))?;
-    let view = Store::connect(settings)?.load()?;
+    let view = Store::connect(settings)?
+        .load()
+        .map_err(|error| CommandError::new(error.exit, format!("{error}\n{REMEDY}")))?;
     cluster_of(&view)?;
     let mut addrs = Vec::new();
     for (id, node) in &view.nodes {

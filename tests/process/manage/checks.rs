@@ -64,6 +64,17 @@ fn status_finds_every_broker_in_etcd_and_shows_equal_catalogs_alike() {
 }
 
 #[test]
+fn status_says_how_to_reach_the_brokers_without_etcd() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("etcd://{}/felix-uring/test", silent.local_addr().unwrap());
+    let ran = run(felix(&["status"]).env("FELIX_CATALOG", url), PATIENCE);
+    assert!(
+        ran.code() == 3 && ran.stderr.contains("name the brokers' admin addresses"),
+        "{ran:?}"
+    );
+}
+
+#[test]
 fn a_shard_without_a_leader_fails_every_check() {
     let Some(mut brokers) = start(2, |spec| spec.streams = vec![replicated("s0", 1, "leader")])
     else {
