@@ -41,6 +41,11 @@ CLIENT = """
 export FELIX_BROKERS=127.0.0.1:5000 FELIX_CA_FILE=/root/pki/ca.pem FELIX_SERVER_NAME=felix.example
 export FELIX_AUTH_TOKEN=$(felix-uring token --tenant t1 --key-file /root/pki/k1.pem)
 """
+GATEWAY_VARIABLES = """
+FELIX_BROKERS=127.0.0.1:5000
+FELIX_CA_FILE=/etc/felix-uring-gateway/ca.pem
+FELIX_SERVER_NAME=felix.example
+"""
 
 
 def lower_version(deb: Path, work: Path) -> Path:
@@ -107,6 +112,23 @@ def test_start_in_the_sandbox(guest: Guest) -> None:
     guest.wait_until("journalctl -u felix-uring | grep 'this host can run felix-uring'")
 
 
+def get_from_gateway(guest: Guest, path: str) -> str:
+    """The guest has no curl."""
+    request = rf"GET {path} HTTP/1.0\r\nAuthorization: Bearer $FELIX_AUTH_TOKEN\r\n\r\n"
+    guest.wait_until("bash -c ': </dev/tcp/127.0.0.1/5080'")
+    return guest.run(f"""{CLIENT} bash -c 'exec 3<>/dev/tcp/127.0.0.1/5080; printf "{request}" >&3; cat <&3'""")
+
+
+def test_gateway(guest: Guest) -> None:
+    guest.run(f"""install -D -m 644 /root/pki/ca.pem /etc/felix-uring-gateway/ca.pem
+        echo '{GATEWAY_VARIABLES}' >/etc/default/felix-uring-gateway
+        systemctl enable --now felix-uring-gateway""")
+    answer = get_from_gateway(guest, f"/v1/{STREAM}/records?shard=0&from=0")
+    assert " 200 OK" in answer and "started" in answer, answer
+    guest.run("systemctl stop felix-uring-gateway")
+    assert unit_property(guest, "Result", "felix-uring-gateway") == "success"
+
+
 def test_restart_after_a_kill(guest: Guest) -> None:
     guest.run("systemctl kill --signal=KILL felix-uring")
     guest.wait_until('[ "$(systemctl show --value --property NRestarts felix-uring)" = 1 ]')
@@ -147,8 +169,10 @@ def test_after_a_reboot(guest: Guest) -> None:
 
 def test_removal(guest: Guest) -> None:
     broker = unit_property(guest, "MainPID")
+    gateway = unit_property(guest, "MainPID", "felix-uring-gateway")
+    assert gateway != "0", "the boot has not started the gateway"
     guest.run("dpkg --purge felix-uring")
-    guest.run(f"[ ! -e /proc/{broker} ]")
+    guest.run(f"[ ! -e /proc/{broker} ] && [ ! -e /proc/{gateway} ]")
     assert guest.run(f"cat {QUEUE}/rq_affinity") == "1\n"
     guest.run("ls /etc/felix-uring/broker.toml /var/lib/felix-uring/meta")
 
@@ -160,6 +184,7 @@ def main() -> None:
             test_install,
             test_no_restart_after_a_wrong_configuration,
             test_start_in_the_sandbox,
+            test_gateway,
             test_restart_after_a_kill,
             test_upgrade,
             test_enable_tuning,
