@@ -32,6 +32,8 @@
 
 #![warn(missing_docs, unreachable_pub)]
 
+mod gateway_command;
+
 #[doc(inline)]
 pub use felix_uring_catalog::auth;
 #[doc(inline)]
@@ -43,7 +45,24 @@ pub use felix_uring_server::tls;
 pub mod cli {
     //! The commands, for a program that embeds them.
 
-    pub use felix_uring_cli::{Cli, CommandError, Exit, run};
+    use std::ffi::OsString;
+    use std::process::ExitCode;
+
+    pub use felix_uring_cli::{CommandError, Exit};
+
+    use crate::gateway_command::GatewayCommand;
+
+    /// The definition of all commands.
+    pub type Cli = felix_uring_cli::Cli<GatewayCommand>;
+
+    /// Runs the program with these arguments, the first being its own name.
+    pub fn run<I, T>(args: I) -> ExitCode
+    where
+        I: IntoIterator<Item = T>,
+        T: Into<OsString> + Clone,
+    {
+        Cli::run(args.into_iter().map(Into::into).collect())
+    }
 }
 
 pub mod catalog {

@@ -24,5 +24,5 @@ fn main() -> std::process::ExitCode {
         args = ["--always", "--abbrev=10", "--dirty=+", "--exclude=*"],
         fallback = ""
     ));
-    felix_uring_cli::run(std::env::args_os())
+    felix_uring::cli::run(std::env::args_os())
 }

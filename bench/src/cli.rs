@@ -148,12 +148,15 @@ enum Command {
     QuicServer(ServerArgs),
 }
 
+/// The commands of `felix-uring`, without its gateway.
+type Broker = felix_uring_cli::Cli<std::convert::Infallible>;
+
 /// Runs the program with these arguments, the first being its own name.
 pub fn run(args: Vec<OsString>) -> ExitCode {
     // The brokers that this tool starts are this same program, with `broker` as first argument.
     if args.get(1).is_some_and(|arg| arg == "broker") {
         let serve = ["felix-uring", "serve"].map(OsString::from);
-        return felix_uring_cli::run(serve.into_iter().chain(args.into_iter().skip(2)));
+        return Broker::run([&serve, &args[2..]].concat());
     }
     // Likewise, `failover` moves shards with `felix-uring cluster`, and `peers` replays with `felix-uring consume`.
     let own = args
@@ -161,7 +164,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
         .and_then(|arg| arg.to_str()?.strip_prefix("broker-"));
     if let Some(command @ ("cluster" | "consume")) = own {
         let command = ["felix-uring", command].map(OsString::from);
-        return felix_uring_cli::run(command.into_iter().chain(args.into_iter().skip(2)));
+        return Broker::run([&command, &args[2..]].concat());
     }
     let has_no_arguments = args.len() == 1;
     let cli = match parse_and_record(with_default(args)) {

@@ -1,4 +1,4 @@
-//! The command line: definitions and commands. [`run`] is the whole program, so that another
+//! The command line: definitions and commands. [`Cli::run`] is the whole program, so that another
 //! binary (the load tool) can be a broker by calling it.
 //!
 //! Commands print results on standard output and everything else on standard error; each ends
@@ -18,7 +18,6 @@ mod cluster;
 mod data;
 mod exit;
 mod frame;
-mod gateway;
 mod generate;
 mod local_gateway;
 mod log;
@@ -32,17 +31,31 @@ mod status;
 mod token;
 mod verify;
 
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-pub use data::{read_token, signals};
+pub use data::{BrokerArgs, read_token, signals};
 pub use exit::{CommandError, EXIT_HELP, Exit, output_error};
 pub use generate::GenerateArgs;
 pub(crate) use logging::LogArgs;
 pub use logging::LogFormat;
+pub use manage::seconds;
+
+/// The commands that a program adds to those of this package.
+pub trait ExtraCommands: Subcommand {
+    fn run(&self, out: &mut dyn Write) -> Result<Exit, CommandError>;
+}
+
+/// For a program that adds none.
+impl ExtraCommands for Infallible {
+    fn run(&self, _: &mut dyn Write) -> Result<Exit, CommandError> {
+        match *self {}
+    }
+}
 
 /// A thread-per-core io_uring broker that speaks Felix's broker-to-broker protocol.
 #[derive(Debug, Parser)]
@@ -60,15 +73,15 @@ pub use logging::LogFormat;
         felix-uring status 127.0.0.1:5002",
     after_long_help = EXIT_HELP
 )]
-pub struct Cli {
+pub struct Cli<Extra: ExtraCommands> {
     #[command(flatten)]
     log: LogArgs,
     #[command(subcommand)]
-    command: Command,
+    command: Command<Extra>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum Command<Extra: ExtraCommands> {
     /// Run one broker
     #[command(after_help = SERVE_EXAMPLES)]
     Serve(felix_uring_server::config::ServeArgs),
@@ -76,9 +89,8 @@ enum Command {
     Cluster(Box<cluster::ClusterArgs>),
     #[command(flatten)]
     Data(Box<data::Command>),
-    /// Serve streams, groups and caches over HTTP
-    #[command(after_help = gateway::HELP)]
-    Gateway(Box<gateway::GatewayArgs>),
+    #[command(flatten)]
+    Extra(Extra),
     /// Check a catalog, see what an edit would move, keep shards in place
     Catalog(catalog::CatalogArgs),
     /// Back up a running cluster, and restore streams and caches
@@ -108,131 +120,79 @@ const SERVE_EXAMPLES: &str = "Examples:\n  \
     # The effective configuration, as a file that can be fed back in\n  \
     felix-uring serve --config /etc/felix-uring/broker.toml --print-config";
 
-/// Runs the program with these arguments, the first being its own name.
-pub fn run<I, T>(args: I) -> ExitCode
-where
-    I: IntoIterator<Item = T>,
-    T: Into<OsString> + Clone,
-{
-    let parsed = Cli::command()
-        .try_get_matches_from(args)
-        .and_then(|matches| {
-            let mut cli = Cli::from_arg_matches(&matches)?;
-            if let Command::Serve(args) = &mut cli.command {
-                logging::pass_given(&matches, args);
-            }
-            Ok(cli)
-        });
-    let cli = match parsed {
-        Ok(cli) => cli,
-        Err(error) => {
-            // Help and version are errors to clap, with status 0; a closed pipe is nothing to
-            // report about either.
-            let _ = error.print();
-            return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(Exit::Usage.code()));
-        }
-    };
-    let status = match dispatch(&cli) {
-        Ok(exit) => exit.into(),
-        Err(error) => {
-            for line in error.message.lines() {
-                let line = felix_uring_server::logging::one_line(line);
-                felix_uring_server::logging::write_line(
-                    format!("felix-uring: {line}\n").as_bytes(),
+impl<Extra: ExtraCommands> Cli<Extra> {
+    /// Runs the program with these arguments, the first being its own name.
+    pub fn run(args: Vec<OsString>) -> ExitCode {
+        let parsed = Self::command()
+            .try_get_matches_from(args)
+            .and_then(|matches| {
+                let mut cli = Self::from_arg_matches(&matches)?;
+                if let Command::Serve(args) = &mut cli.command {
+                    logging::pass_given(&matches, args);
+                }
+                Ok(cli)
+            });
+        let cli = match parsed {
+            Ok(cli) => cli,
+            Err(error) => {
+                // Help and version are errors to clap, with status 0; a closed pipe is nothing to
+                // report about either.
+                let _ = error.print();
+                return ExitCode::from(
+                    u8::try_from(error.exit_code()).unwrap_or(Exit::Usage.code()),
                 );
             }
-            error.exit.into()
-        }
-    };
-    felix_uring_server::logging::flush();
-    status
-}
+        };
+        let status = match cli.dispatch() {
+            Ok(exit) => exit.into(),
+            Err(error) => {
+                for line in error.message.lines() {
+                    let line = felix_uring_server::logging::one_line(line);
+                    felix_uring_server::logging::write_line(
+                        format!("felix-uring: {line}\n").as_bytes(),
+                    );
+                }
+                error.exit.into()
+            }
+        };
+        felix_uring_server::logging::flush();
+        status
+    }
 
-fn dispatch(cli: &Cli) -> Result<Exit, CommandError> {
-    // A broker reads its file first.
-    if !matches!(cli.command, Command::Serve(_)) {
-        cli.log.install()?;
+    fn dispatch(&self) -> Result<Exit, CommandError> {
+        // A broker reads its file first.
+        if !matches!(self.command, Command::Serve(_)) {
+            self.log.install()?;
+        }
+        if matches!(self.command, Command::Serve(_) | Command::Log(_)) {
+            private::restrict_new_files();
+        }
+        let mut out = std::io::BufWriter::new(std::io::stdout().lock());
+        let exit = match &self.command {
+            Command::Serve(args) => serve::run(args, &self.log, &mut out),
+            Command::Cluster(args) => cluster::run(args, &mut out),
+            Command::Data(command) => data::run(command, &mut out),
+            Command::Extra(command) => command.run(&mut out),
+            Command::Catalog(args) => catalog::run(args, &mut out),
+            Command::Backup(args) => backup::run(args, &mut out),
+            Command::Token(args) => token::run(args, &mut out),
+            Command::Log(args) => log::run(args, &mut out),
+            Command::Frame(args) => frame::run(args, std::io::stdin().lock(), &mut out),
+            Command::Generate(args) => args.run(Self::command()),
+            Command::Check(args) => check::run(args, &mut out),
+            Command::Certs(args) => certs::run(args, &mut out),
+            Command::Status(args) => status::run(args, &mut out),
+        }?;
+        out.flush().map_err(exit::output_error)?;
+        Ok(exit)
     }
-    if matches!(cli.command, Command::Serve(_) | Command::Log(_)) {
-        private::restrict_new_files();
-    }
-    let mut out = std::io::BufWriter::new(std::io::stdout().lock());
-    let exit = match &cli.command {
-        Command::Serve(args) => serve::run(args, &cli.log, &mut out),
-        Command::Cluster(args) => cluster::run(args, &mut out),
-        Command::Data(command) => data::run(command, &mut out),
-        Command::Gateway(args) => gateway::run(args, &mut out),
-        Command::Catalog(args) => catalog::run(args, &mut out),
-        Command::Backup(args) => backup::run(args, &mut out),
-        Command::Token(args) => token::run(args, &mut out),
-        Command::Log(args) => log::run(args, &mut out),
-        Command::Frame(args) => frame::run(args, std::io::stdin().lock(), &mut out),
-        Command::Generate(args) => args.run(Cli::command()),
-        Command::Check(args) => check::run(args, &mut out),
-        Command::Certs(args) => certs::run(args, &mut out),
-        Command::Status(args) => status::run(args, &mut out),
-    }?;
-    out.flush().map_err(exit::output_error)?;
-    Ok(exit)
 }
 
 fn since_epoch() -> std::time::Duration {
     std::time::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
-fn now_s() -> u64 {
+/// Seconds since the Unix epoch.
+pub fn now_s() -> u64 {
     since_epoch().as_secs()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Every command that does something, with its path.
-    fn leaves(command: &clap::Command, path: &str, out: &mut Vec<(String, clap::Command)>) {
-        let mut any = false;
-        for sub in command.get_subcommands() {
-            any = true;
-            leaves(sub, &format!("{path} {}", sub.get_name()), out);
-        }
-        if !any {
-            out.push((path.to_string(), command.clone()));
-        }
-    }
-
-    #[test]
-    fn the_definitions_are_consistent() {
-        Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn every_command_has_examples_that_name_it() {
-        let mut all = Vec::new();
-        leaves(&Cli::command(), "felix-uring", &mut all);
-        assert!(all.len() >= 2, "{}", all.len());
-        for (path, command) in all {
-            let help = command
-                .get_after_help()
-                .or(command.get_after_long_help())
-                .map(ToString::to_string)
-                .unwrap_or_default();
-            assert!(help.contains("Example"), "{path} has no examples");
-            assert!(help.contains(&path), "the examples of {path} do not use it");
-        }
-    }
-
-    #[test]
-    fn every_flag_has_help() {
-        let mut all = Vec::new();
-        leaves(&Cli::command(), "felix-uring", &mut all);
-        for (path, command) in all {
-            for arg in command.get_arguments() {
-                assert!(
-                    arg.get_help().is_some(),
-                    "{path}: {} has no help",
-                    arg.get_id()
-                );
-            }
-        }
-    }
 }

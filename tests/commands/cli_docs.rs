@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::{CommandFactory, Parser};
-use felix_uring_cli::{Cli, Exit};
+use felix_uring::cli::{Cli, Exit};
 use felix_uring_engine::metrics;
 use felix_uring_server::config;
 

@@ -1,5 +1,8 @@
 //! The command line as a user meets it: help, usage errors, exit statuses.
 
+use clap::CommandFactory;
+use felix_uring::cli::Cli;
+
 use std::process::{Command, Output};
 
 use felix_uring_server::config::SETTINGS;
@@ -131,4 +134,52 @@ fn a_host_that_cannot_run_it_is_status_6() {
     // procfs does not support O_DIRECT, so it is unfit as a data directory on every host.
     let unfit = felix(&["check", "--data-dir", "/proc/self"]);
     assert_eq!(unfit.status.code(), Some(6), "{}", text(&unfit.stdout));
+}
+
+/// Every command that does something, with its path.
+fn leaves(command: &clap::Command, path: &str, out: &mut Vec<(String, clap::Command)>) {
+    let mut any = false;
+    for sub in command.get_subcommands() {
+        any = true;
+        leaves(sub, &format!("{path} {}", sub.get_name()), out);
+    }
+    if !any {
+        out.push((path.to_string(), command.clone()));
+    }
+}
+
+#[test]
+fn the_definitions_are_consistent() {
+    Cli::command().debug_assert();
+}
+
+#[test]
+fn every_command_has_examples_that_name_it() {
+    let mut all = Vec::new();
+    leaves(&Cli::command(), "felix-uring", &mut all);
+    assert!(all.len() >= 2, "{}", all.len());
+    for (path, command) in all {
+        let help = command
+            .get_after_help()
+            .or(command.get_after_long_help())
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        assert!(help.contains("Example"), "{path} has no examples");
+        assert!(help.contains(&path), "the examples of {path} do not use it");
+    }
+}
+
+#[test]
+fn every_flag_has_help() {
+    let mut all = Vec::new();
+    leaves(&Cli::command(), "felix-uring", &mut all);
+    for (path, command) in all {
+        for arg in command.get_arguments() {
+            assert!(
+                arg.get_help().is_some(),
+                "{path}: {} has no help",
+                arg.get_id()
+            );
+        }
+    }
 }

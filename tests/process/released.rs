@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use clap::CommandFactory;
-use felix_uring_cli::Cli;
+use felix_uring::cli::Cli;
 use felix_uring_server::config::SETTINGS;
 use serde_json::Value;
 

@@ -23,7 +23,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 // The variables are those of felixctl.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Connection")]
-pub(crate) struct BrokerArgs {
+pub struct BrokerArgs {
     /// The client ports of one or more brokers, with commas between them
     #[arg(long, env = "FELIX_BROKERS", value_name = "HOST:PORT", value_delimiter = ',', value_parser = |it: &str| HostPort::parse(it.trim()))]
     pub addr: Vec<HostPort>,
@@ -36,7 +36,7 @@ pub(crate) struct BrokerArgs {
 }
 
 impl BrokerArgs {
-    pub(crate) fn dialler(&self) -> Result<Dialler> {
+    pub fn dialler(&self) -> Result<Dialler> {
         let tls = self
             .ca
             .as_deref()

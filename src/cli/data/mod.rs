@@ -24,8 +24,7 @@ use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardKind;
 
 use super::exit::{CommandError, Exit};
-pub(crate) use client::BrokerArgs;
-pub use client::read_token;
+pub use client::{BrokerArgs, read_token};
 
 type Result<T> = std::result::Result<T, CommandError>;
 

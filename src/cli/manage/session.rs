@@ -62,7 +62,8 @@ pub(crate) struct Consent {
     timeout: u64,
 }
 
-pub(crate) fn seconds(text: &str) -> std::result::Result<u64, &'static str> {
+/// Parses the value of a flag that takes a time.
+pub fn seconds(text: &str) -> std::result::Result<u64, &'static str> {
     let seconds = felix_uring_protocol::units::seconds_with_unit(text)
         .filter(|it| *it <= felix_uring_protocol::limits::MAX_RETENTION_AGE_S);
     seconds.ok_or("use a whole number with its unit: 90s, 30m, 12h or 7d, up to 3660d")

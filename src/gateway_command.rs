@@ -1,4 +1,6 @@
 //! `gateway`: the flags, certificate and signals of the HTTP gateway.
+//!
+//! This command is not in `felix-uring-cli`, because the load tool embeds that package and serves no HTTP.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -7,17 +9,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::builder::{BoolishValueParser, RangedU64ValueParser};
-use clap::{ArgAction, Args};
+use clap::{ArgAction, Args, Subcommand};
+use felix_uring_cli::{
+    BrokerArgs, CommandError, Exit, ExtraCommands, now_s, output_error, seconds, signals,
+};
 use felix_uring_gateway::{Config, Limits};
 use felix_uring_protocol::units::parse_size;
 use felix_uring_server::tls::{CertEvent, CertWatch, ClientCertSource, ClientTls, TlsFault};
 use tokio::sync::watch;
 
-use crate::data::{BrokerArgs, signals};
-use crate::exit::{CommandError, Exit, output_error};
-use crate::manage::seconds;
-
-pub(super) const HELP: &str = "Examples:\n  \
+const HELP: &str = "Examples:\n  \
     # On this host, with the variables of the shell commands\n  \
     felix-uring gateway\n\n  \
     # For other hosts\n  \
@@ -28,8 +29,22 @@ pub(super) const HELP: &str = "Examples:\n  \
 /// A put of the largest value takes this much.
 const LEAST_BUFFERED_BYTES: u64 = 32 << 20;
 
+#[derive(Debug, Subcommand)]
+pub enum GatewayCommand {
+    /// Serve streams, groups and caches over HTTP
+    #[command(after_help = HELP)]
+    Gateway(Box<GatewayArgs>),
+}
+
+impl ExtraCommands for GatewayCommand {
+    fn run(&self, out: &mut dyn Write) -> Result<Exit, CommandError> {
+        let Self::Gateway(args) = self;
+        run(args, out)
+    }
+}
+
 #[derive(Debug, Args)]
-pub(super) struct GatewayArgs {
+pub struct GatewayArgs {
     /// Where to serve HTTP. Beyond loopback it needs --tls-cert or --trusted-network
     #[arg(
         long,
@@ -98,7 +113,7 @@ fn buffered_bytes(text: &str) -> Result<usize, String> {
     }
 }
 
-pub(super) fn run(args: &GatewayArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+fn run(args: &GatewayArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let config = args.config()?;
     felix_uring_server::preflight::raise_soft_limits();
     let (stop, is_stopping) = watch::channel(false);
@@ -165,7 +180,7 @@ fn listed(faults: &[TlsFault]) -> String {
 }
 
 fn load_tls(cert: PathBuf, key: PathBuf) -> Result<Arc<rustls::ServerConfig>, CommandError> {
-    let tls = ClientTls::load(&ClientCertSource::Files { cert, key }, crate::now_s());
+    let tls = ClientTls::load(&ClientCertSource::Files { cert, key }, now_s());
     let tls = tls.map_err(|faults| CommandError::usage(listed(&faults)))?;
     for warning in tls.warnings() {
         tracing::warn!("{warning}");
@@ -182,7 +197,7 @@ fn load_tls(cert: PathBuf, key: PathBuf) -> Result<Arc<rustls::ServerConfig>, Co
 fn renew_certificate(mut files: CertWatch) {
     loop {
         std::thread::sleep(files.due().saturating_duration_since(Instant::now()));
-        match files.poll(Instant::now(), crate::now_s()) {
+        match files.poll(Instant::now(), now_s()) {
             Some(CertEvent::Replaced { .. }) => tracing::info!("a renewed certificate is in use"),
             Some(CertEvent::Kept(faults)) => {
                 tracing::warn!("the old certificate stays in use: {}", listed(&faults))
