@@ -362,6 +362,22 @@ fn write_peer_config(cluster: &Cluster) -> std::io::Result<PathBuf> {
     std::fs::write(&path, settings.to_string()).map(|()| path)
 }
 
+/// Credentials that a shell may hold for another cluster. The commands would use them against the local one.
+const FOREIGN_VARIABLES: [&str; 12] = [
+    "FELIX_ADMIN_CA",
+    "FELIX_ADMIN_TOKEN_FILE",
+    "FELIX_CATALOG_CA",
+    "FELIX_CATALOG_CERT",
+    "FELIX_CATALOG_KEY",
+    "FELIX_CATALOG_PASSWORD_FILE",
+    "FELIX_CATALOG_USER",
+    "FELIX_INTERNAL_TLS_CA",
+    "FELIX_INTERNAL_TLS_CERT",
+    "FELIX_INTERNAL_TLS_KEY",
+    "FELIX_NODE_ID",
+    "FELIX_TOKEN",
+];
+
 /// Writes the variables of the commands and of felixctl, for a shell to source. Returns the file's path.
 fn write_env(cluster: &Cluster, token: &str, gateway: &str) -> std::io::Result<String> {
     let full = |path: &Path| std::path::absolute(path).map(|it| it.display().to_string());
@@ -387,6 +403,7 @@ fn write_env(cluster: &Cluster, token: &str, gateway: &str) -> std::io::Result<S
         .truncate(true)
         .mode(0o600)
         .open(&path)?;
+    writeln!(file, "unset {}", FOREIGN_VARIABLES.join(" "))?;
     for (name, value) in variables {
         writeln!(file, "export FELIX_{name}={}", quoted(&value))?;
     }

@@ -290,6 +290,8 @@ def run_readme():
     assert list(readme) == ["Two commands", "First publish", "A failover", *on_installed_hosts], list(readme)
     assert " 0 missing" in terminal.run(*readme["Two commands"])
     first_publish(terminal, *readme["First publish"])
+    # The set-up's `pki/env` leaves such variables.
+    terminal.run("export FELIX_CATALOG_CA=pki/ca.pem FELIX_ADMIN_CA=pki/ca.pem FELIX_ADMIN_TOKEN_FILE=pki/admin-token")
     failover(terminal, *readme["A failover"])
     # The other parts run the remaining blocks, which need installed hosts. No variable may be left for those.
     left = terminal.run('echo "${!FELIX_*}"').split()

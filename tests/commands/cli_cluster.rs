@@ -97,11 +97,13 @@ fn until_gone(pids: &[u32]) {
 }
 
 #[test]
-fn the_env_file_is_enough_for_verify_and_backup() {
+fn the_env_file_is_enough_for_verify_and_backup_in_the_shell_of_another_cluster() {
     let dir = disk_dir();
     let mut up = Up::start(dir.path(), "1");
     let script = r#". ./env && "$0" cluster verify && "$0" backup create backup"#;
     let mut shell = Command::new("sh");
+    shell.env("FELIX_INTERNAL_TLS_CA", "other/ca.pem");
+    shell.env("FELIX_NODE_ID", "other");
     let ran = shell.args(["-c", script, BINARY]).current_dir(dir.path());
     let ran = ran.output().unwrap();
     assert!(ran.status.success(), "{ran:?}");
