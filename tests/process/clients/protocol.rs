@@ -24,10 +24,10 @@ fn code_of(answer: &Answer) -> String {
     }
 }
 
-/// The feature or flag bits that docs/clients.md lists under `heading`. A bit written `hi 0x..` is shifted left by 32.
+/// The feature or flag bits that docs/protocol.md lists under `heading`. A bit written `hi 0x..` is shifted left by 32.
 fn documented(heading: &str) -> BTreeSet<u64> {
-    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/clients.md");
-    let text = std::fs::read_to_string(path).expect("docs/clients.md");
+    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/protocol.md");
+    let text = std::fs::read_to_string(path).expect("docs/protocol.md");
     let section = text.split(heading).nth(1).expect("the section");
     let section = section.split("\n### ").next().unwrap_or_default();
     let rows = section
