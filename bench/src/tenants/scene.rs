@@ -30,7 +30,7 @@ const CLIENT_MIB: u64 = 64;
 /// The part of `memory_bound_bytes` that is for the noisy tenant's cache keys, producers and consumer groups.
 const DATA_MIB: u64 = 256;
 
-/// The memory bound that `docs/tuning.md` gives for one broker of this cluster, whose other settings are the defaults.
+/// The memory bound that `docs/internals/memory.md` gives for one broker of this cluster, with default settings.
 pub(super) fn memory_bound_bytes() -> u64 {
     let full_buffers = 43 + 40 + 64 + 64 + CLIENT_MIB + CLIENT_MIB;
     let requests = CLIENT_MIB + CLIENT_MIB.max(128) + 32 * 11 + 64;
