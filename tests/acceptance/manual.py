@@ -28,6 +28,10 @@ PATIENCE_S = 120
 CONFIG = "/etc/felix-uring/broker.toml"
 SHARD = "stream/t1/default/events/0"
 FIRST_PUBLISH = "published 1 record to stream/t1/default/events\nhello\n"
+# The README's first publish leaves such variables.
+LOCAL_VARIABLES = """export FELIX_BROKERS=127.0.0.1:5000 FELIX_SERVER_NAME=localhost
+export FELIX_CA_FILE=first/ca.pem FELIX_CONFIG=first/peer.toml
+"""
 STAND_INS = {
     "cargo": """
         case "$*" in
@@ -182,13 +186,12 @@ def run_setup():
     certificates, settings, install, etcd, init, enable, create, token, publish, freeze, thaw = setup_blocks()
     terminals = [Terminal(host) for host in make_hosts()]
     reader = terminals[0]
-    # The README's first publish leaves such variables.
-    reader.run("export FELIX_CA_FILE=first/ca.pem FELIX_SERVER_NAME=localhost FELIX_CONFIG=first/peer.toml")
-    reader.run(certificates + settings)
+    reader.run(LOCAL_VARIABLES + certificates + settings)
     copy_to_hosts("host-1/pki")
     on_each(terminals, install)
     on_each(terminals, etcd)
-    reader.run(init)
+    reader.run(LOCAL_VARIABLES + init)
+    assert reader.run('echo "${FELIX_BROKERS-}${FELIX_CONFIG-}"') == "\n", "pki/env keeps another cluster's variables"
     on_each(terminals, enable)
     reader.run(create + token)
     assert reader.run(publish) == FIRST_PUBLISH
