@@ -269,6 +269,23 @@ fn the_plan_of_a_discard_refuses_a_passed_or_unwritten_offset() {
 }
 
 #[test]
+#[cfg(debug_assertions)]
+fn a_worker_ends_only_when_its_dead_letters_are_listed() {
+    let brokers = Brokers::start_with(1, |spec| {
+        spec.streams = vec![ShardedSpec::new("one", 1)];
+        spec.extra_args.push("--group-max-attempts=1".into());
+        let slow_disk = "[[rules]]\nop = 'flush'\nnth = 1\ncount = 1000\neffect.delay_ms = 400";
+        spec.env
+            .push(("FELIX_STORAGE_FAULTS".into(), slow_disk.into()));
+    });
+    succeeds(&brokers, "publish @one", "poison\n");
+    let worker = "consume @one --group g --exec false";
+    fails(&brokers, worker, "", &["failed for 1 of"]);
+    let listed = succeeds(&brokers, "group dead-letters @one g", "");
+    assert!(listed.contains("poison"), "{listed}");
+}
+
+#[test]
 fn a_byte_order_mark_is_no_part_of_a_key() {
     const KEYS: usize = 8;
     let brokers = start(&[]);

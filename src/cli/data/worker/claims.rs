@@ -39,7 +39,7 @@ impl Job {
 pub(super) enum Retry {
     /// The choice of the circuit breaker, which is zero while it is closed.
     AtLeast(Duration),
-    /// The nack names no delay, and the broker is expected to choose this one.
+    /// The nack names no delay. After this time, the broker is expected to offer the record or list it as a dead letter.
     ByStream(Duration),
 }
 

@@ -77,7 +77,7 @@ impl Worker<'_> {
     }
 
     /// Waits at the broker for the records that this worker has given back, since an operator may shorten their delays or
-    /// discard them. They are all available by `due`. Returns false once one more look at the shard is enough.
+    /// discard them. They are available or dead letters by `due`. Returns false once one more look at the shard is enough.
     async fn wait_for_retries(&self, shard: u32, due: Instant) -> Attempt<bool> {
         let left = due.saturating_duration_since(Instant::now());
         if left.is_zero() {

@@ -12,6 +12,9 @@ use super::claims::{Finished, Outcome, Retry};
 /// How long a worker waits for the position of a group that has no record in flight. A position that cannot be stored,
 /// as on a full disk, never reaches the end.
 const POSITION_PATIENCE: Duration = Duration::from_secs(5);
+/// How long a worker waits for a dead letter to be stored, so that it is listed when the worker ends. The broker
+/// answers the last nack before that, and counts the record as owed meanwhile.
+const DEAD_LETTER_PATIENCE: Duration = Duration::from_secs(5);
 
 /// What a worker has seen of an ordered group in one shard.
 #[derive(Default)]
@@ -38,8 +41,7 @@ impl GroupProgress {
 /// The worker's own delay gives way to the stream's, unless it is longer and meant to outlast an outage.
 fn adjusted(own: Retry, attempts: u32, defaults: &GroupDefaultsView) -> Retry {
     if defaults.max_attempts.is_some_and(|most| attempts >= most) {
-        // The record becomes a dead letter at once.
-        return Retry::ByStream(Duration::ZERO);
+        return Retry::ByStream(DEAD_LETTER_PATIENCE);
     }
     let delays_ms = defaults.retry_delays_ms.iter();
     let delay_ms = delays_ms.take(attempts as usize).next_back();
@@ -130,7 +132,7 @@ mod tests {
             (usual, 4, Retry::ByStream(seconds(30))),
             (outage, 1, outage),
             (outage, 2, Retry::ByStream(seconds(30))),
-            (outage, 5, Retry::ByStream(Duration::ZERO)),
+            (outage, 5, Retry::ByStream(DEAD_LETTER_PATIENCE)),
         ] {
             assert_eq!(adjusted(own, attempts, &defaults), expected);
         }
