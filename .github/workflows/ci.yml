@@ -21,7 +21,8 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { name: all steps, steps: "" }
+          - { name: default steps, steps: "" }
+          - { name: long runs, steps: long }
           - { name: oldest Rust, steps: oldest }
           - { name: release packages, steps: packages lto }
           - { name: 64-bit ARM, steps: packages lint test load, runner: ubuntu-24.04-arm }
