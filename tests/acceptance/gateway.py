@@ -130,8 +130,10 @@ def other_shards(cluster, gateway):
         assert {record["shard"] for record in stored} == set(range(shards))
         events = gateway.caller(reader.token).events(f"{path}/events")
         assert len(list(islice(events, 101))) == 101
-        assert worker.ask("POST", f"{path}/groups/g/poll").status in (200, 503)
-        assert worker.expect(200, "POST", f"{path}/groups/g/poll").json()["records"]
+        # A poll begins at a random shard, so either of these may be the one that meets a shard that is gone.
+        polls = [worker.ask("POST", f"{path}/groups/g/poll") for _ in range(2)]
+        assert all(poll.status == 200 or poll.json()["code"] == "stale_width" for poll in polls), polls
+        assert any(poll.json().get("records") for poll in polls), polls
         cluster.manage("remove", name, "--now")
         assert json.loads(next(events)["data"])["status"] == 404
 
