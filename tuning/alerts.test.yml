@@ -14,8 +14,8 @@ tests:
       - {series: 'felix_group_lag_records', values: 0x10 200000x9}
       - {series: 'felix_consumer_group_oldest_age_seconds', values: 60x10 2000x9}
       - {series: 'felix_group_lost_records_total', values: 0x10 1x9}
-      - {series: 'felix_queue_backlog_percent', values: 60x10 80x9}
-      - {series: 'felix_group_dead_letter_records', values: 0x10 1x9}
+      - {series: 'felix_stream_backlog_percent', values: 60x10 80x9}
+      - {series: 'felix_consumer_group_dead_letters', values: 0x10 1x9}
       - {series: 'felix_shards_without_quorum', values: 0x10 1x9}
       - {series: 'felix_shards_under_replicated', values: 0x10 1x9}
       - {series: 'felix_replicated_shards_led', values: 0x10 1x9}
@@ -77,7 +77,7 @@ tests:
           - exp_labels: {severity: warning, stream: jobs}
             exp_annotations:
               summary: >-
-                A queue, jobs, is near its max-backlog-bytes, where publishes are refused;
+                The queue jobs is near its max-backlog-bytes, where publishes are refused;
                 `felix-uring status --lag` shows its shards and groups.
   - name: owed space that grows fires, and a backlog that is worked off does not
     interval: 1m

@@ -56,22 +56,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Records were deleted before a consumer group had finished them; the broker's log names the group.
-      # Brokers before 0.8.0 have only the gauges without names, here and in the next rule.
       - alert: FelixQueueNearlyFull
-        expr: felix_stream_backlog_percent >= 70 or (felix_queue_backlog_percent >= 70 unless on (instance) felix_stream_backlog_percent)
+        expr: felix_stream_backlog_percent >= 70
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: >-
-            A queue{{ with $labels.stream }}, {{ . }},{{ end }} is near its max-backlog-bytes, where publishes are refused;
+            The queue {{ $labels.stream }} is near its max-backlog-bytes, where publishes are refused;
             `felix-uring status --lag` shows its shards and groups.
       - alert: FelixGroupDeadLetters
-        expr: felix_consumer_group_dead_letters > 0 or (felix_group_dead_letter_records > 0 unless on (instance) felix_consumer_group_dead_letters)
+        expr: felix_consumer_group_dead_letters > 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: >-
-            A consumer group{{ with $labels.group }}, {{ . }} of {{ $labels.stream }},{{ end }} has dead letters;
+            The group {{ $labels.group }} of {{ $labels.stream }} has dead letters;
             see "Bringing back dead letters" in the runbooks.
       - alert: FelixShardsWithoutQuorum
         expr: felix_shards_without_quorum > 0

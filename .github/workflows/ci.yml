@@ -36,12 +36,12 @@ jobs:
     env:
       CHECK_ADVISORIES: "1"
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           # The step "upgrade" builds the last release.
           fetch-depth: 0
           persist-credentials: false
-      - uses: actions/setup-node@v6
+      - uses: actions/setup-node@v7
         with:
           node-version: 26
       - name: Prepare the container
@@ -64,7 +64,7 @@ jobs:
     env:
       DEB_MAINTAINER: ${{ vars.DEB_MAINTAINER }}
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Prepare the container
@@ -79,7 +79,7 @@ jobs:
       - name: Write the checksums
         working-directory: target/dist
         run: sha256sum -- *.deb *.tar.gz >SHA256SUMS
-      - uses: actions/upload-artifact@v6
+      - uses: actions/upload-artifact@v7
         with:
           name: packages
           path: target/dist
@@ -97,7 +97,7 @@ jobs:
       GH_TOKEN: ${{ github.token }}
       GH_REPO: ${{ github.repository }}
     steps:
-      - uses: actions/download-artifact@v7
+      - uses: actions/download-artifact@v8
         with:
           name: packages
       - name: Upload the files, and create the release if it does not exist

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use felix_uring_protocol::limits::MAX_ACKS_PER_REQUEST;
 use felix_uring_protocol::wire::client::messages::{
-    CacheOk, GroupAck, GroupAckAll, GroupAcked, GroupDefaults, GroupDefaultsView, GroupDescribe,
+    CacheOk, GroupAckAll, GroupAcked, GroupDefaults, GroupDefaultsView, GroupDescribe,
     GroupExtend, GroupExtended, GroupInfo, GroupNack, GroupPoll, GroupProbe, GroupRecord,
     GroupRecords, GroupRelease,
 };
@@ -237,11 +237,8 @@ impl<'a> Member<'a> {
             has_been_refused: false,
         };
         let send = async |broker: &Connection, _: &Outage| {
-            match self.send_acks(broker, shard, &mut report).await {
-                // A leader before 0.8.0 takes only single acks.
-                Ok(()) | Err(Fault::Unsupported) => self.send_singles(broker, &mut report).await,
-                Err(fault) => Err(fault),
-            }
+            self.send_acks(broker, shard, &mut report).await?;
+            self.send_singles(broker, &mut report).await
         };
         self.client.at_leader(shard, send).await?;
         Ok(report.stale)
@@ -319,19 +316,7 @@ impl<'a> Member<'a> {
         } = claim;
         let group = self.group.to_owned();
         let delay_ms = match verdict {
-            Verdict::Ack => {
-                let ack = request!(
-                    self.client,
-                    GroupAck {
-                        stream,
-                        shard,
-                        group,
-                        offset,
-                        request_id
-                    }
-                );
-                return encode(&ack);
-            }
+            Verdict::Ack => unreachable!("`send_acks` has taken the acks"),
             Verdict::Nack(delay) => delay.as_millis() as u64,
             Verdict::Release => 0,
         };

@@ -112,7 +112,7 @@ impl Client {
         Ok(self.nearest(shard, 0).await?..self.nearest(shard, u64::MAX).await?)
     }
 
-    /// Where the shard begins now. A broker that does not say from which time on it is complete vouches for none.
+    /// Where the shard begins now.
     pub async fn log_start(&self, shard: u32) -> Attempt<LogStartView> {
         let request = request!(
             self,
@@ -122,14 +122,7 @@ impl Client {
                 request_id: 0
             }
         );
-        match self.call(shard, &request).await {
-            Err(Fault::Unsupported) => Ok(LogStartView {
-                offset: self.nearest(shard, 0).await?,
-                complete_from_micros: u64::MAX,
-                request_id: 0,
-            }),
-            answer => answer,
-        }
+        self.call(shard, &request).await
     }
 
     /// Where the last `count` records among `offsets` begin. They are counted, because some offsets hold no event.

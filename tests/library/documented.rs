@@ -65,13 +65,13 @@ mod names {
         };
     }
     mod ids {
-        use felix_uring::ids::{
+        use felix_uring::ids::{Name, 
             CoreId, CorrelationId, Generation, NameError, Namespace, NodeId, Offset, ShardId,
             ShardKind, StreamName, TenantId,
         };
     }
     mod limits {
-        use felix_uring::limits::{
+        use felix_uring::limits::{MAX_STREAM_SHARDS, MAX_ACKS_PER_REQUEST, 
             CACHE_INDEX_BYTES_PER_CORE, CACHE_VALUE_BYTES_PER_CORE, FIRST_BATCH_SEARCH_BYTES,
             FOLLOWER_COMPARE_READ_BYTES, FOLLOWER_OWED_ANSWERS, FOLLOWER_WAITING_BYTES,
             FOLLOWER_WAITING_REQUESTS, MAX_CACHE_KEY_BYTES, MAX_CLIENT_FRAME_BYTES,
@@ -111,7 +111,7 @@ mod names {
         use felix_uring::wire::client::ack::{PublishAck, PublishOutcome, ShardOwner};
     }
     mod wire_client_answers {
-        use felix_uring::wire::client::answers::{
+        use felix_uring::wire::client::answers::{TrimOk, SubscriptionEnded, 
             Answer, AuthOk, BrokerAddress, CacheConditionResult, CacheEvent, CacheOk,
             CacheShardsView, CacheValue, CacheWatchLagged, CacheWatchStarted, CommitOk,
             CounterValue, CursorErrorReason, ErrorAnswer, Event, EventJsonBatch, EventStreamHello,
@@ -149,7 +149,7 @@ mod names {
         use felix_uring::wire::client::json::{decode_line, encode_line};
     }
     mod wire_client_messages {
-        use felix_uring::wire::client::messages::{
+        use felix_uring::wire::client::messages::{TrimOk, TrimBefore, Trim, SubscriptionEnded, LogStartView, LogStart, ListedGroup, GroupSkip, GroupRelease, GroupProbe, GroupPage, GroupList, GroupDefaultsView, GroupDefaults, GroupAcked, GroupAckAll, DiskHolder, ClockRequest, ClockReading, 
             AckMode, Answer, Auth, AuthOk, BrokerAddress, CacheCondition, CacheConditionResult,
             CacheDelete, CacheDeleteIf, CacheEvent, CacheGet, CacheOk, CachePut, CachePutIf,
             CacheShards, CacheShardsView, CacheValue, CacheWatch, CacheWatchLagged,
@@ -187,7 +187,7 @@ mod names {
         };
     }
     mod wire_client_requests {
-        use felix_uring::wire::client::requests::{
+        use felix_uring::wire::client::requests::{TrimBefore, 
             AckMode, Auth, CacheCondition, CacheDelete, CacheDeleteIf, CacheGet, CachePut,
             CachePutIf, CacheShards, CacheWatch, Commit, CounterAdd, CounterGet, Extension,
             GroupAck, GroupDeadLetter, GroupDeadLetters, GroupDelete, GroupDescribe, GroupDiscard,
@@ -198,7 +198,7 @@ mod names {
         };
     }
     mod wire_internal {
-        use felix_uring::wire::internal::{
+        use felix_uring::wire::internal::{put_varint, MarkedRecords, 
             AckMode, AnswerFault, BackupAnswer, BackupOp, BackupRequest, BatchAnswer, BatchEncoder,
             BatchHead, BatchInFrame, BodyError, Bootstrap, BrokenStream, CORRELATION_BYTES,
             CacheOk, CacheOp, CacheOpKind, ConditionalOk, Credential, CredentialHandles,

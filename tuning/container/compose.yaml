@@ -31,7 +31,7 @@ x-broker-settings: &broker-settings
 
 services:
   etcd:
-    image: ${ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.5.28}
+    image: ${ETCD_IMAGE:-gcr.io/etcd-development/etcd:v3.7.4}
     command: [/usr/local/bin/etcd]
     environment:
       ETCD_DATA_DIR: /var/lib/etcd

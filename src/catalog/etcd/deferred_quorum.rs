@@ -5,7 +5,6 @@
 
 use felix_uring_protocol::ids::Name;
 
-use super::features::DEFERRED_QUORUM;
 use super::key::Key;
 use super::shard::{ShardState, min_in_sync};
 use super::store::Step;
@@ -41,9 +40,7 @@ impl View {
         let acknowledges_alone = old.consistency == Consistency::Leader || is_unreplicated;
         let is_raised = next.replicas > old.replicas && acknowledges_alone;
         let needs_followers = next.consistency == Consistency::Quorum && next.replicas > 1;
-        // Any broker may become the planner.
-        let will_be_switched = self.lacking(DEFERRED_QUORUM).next().is_none();
-        if needs_followers && (is_raised || old.becomes_quorum) && will_be_switched {
+        if needs_followers && (is_raised || old.becomes_quorum) {
             next.consistency = Consistency::Leader;
             next.becomes_quorum = true;
         }

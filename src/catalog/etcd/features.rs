@@ -1,6 +1,6 @@
 //! The features that brokers register in etcd, and the oldest release that may run beside this one.
 //!
-//! Two checks keep a cluster above that floor, so no other code asks for a feature that 0.7.0 has. A broker does not join
+//! Two checks keep a cluster above that floor, so no other code asks for a feature that 0.8.0 has. A broker does not join
 //! beside a running broker that lacks [`FLOOR`], and the cluster needs [`FLOOR`], so that such a broker cannot join later.
 
 use felix_uring_protocol::ids::NodeId;
@@ -10,17 +10,15 @@ use super::store::Step;
 use super::values::Cluster;
 use super::view::View;
 
-/// The feature that 0.7.0 introduced.
-const FLOOR: &str = "work-queues";
+/// The feature that 0.8.0 introduced.
+const FLOOR: &str = "deferred-quorum";
 const IN_SYNC_REPLICAS: &str = "in-sync-replicas";
-/// As the planner, the broker makes a name `quorum` once its new replicas are filled. 0.7.0 lacks it.
-pub(super) const DEFERRED_QUORUM: &str = "deferred-quorum";
 
 /// What a new cluster needs.
 pub(super) const NEEDED: [&str; 2] = [IN_SYNC_REPLICAS, FLOOR];
 
-/// What this release registers, and accepts in [`Cluster::needs`]. The brokers and commands of 0.7.0 look for each name
-/// but the last, and would take a broker that lacks one for an older release.
+/// What this release registers, and accepts in [`Cluster::needs`]. The `needs` that earlier releases stored may name
+/// any of these, and 0.8.0 would take a broker that lacks one of the last two for an older release.
 pub(super) const FEATURES: &[&str] = &[
     IN_SYNC_REPLICAS,
     "fences-removals",
@@ -33,25 +31,21 @@ pub(super) const FEATURES: &[&str] = &[
     "issuer-options",
     "stand-ins",
     "moved-slots",
+    "work-queues",
     FLOOR,
-    DEFERRED_QUORUM,
 ];
 
 impl View {
-    /// The brokers, running or not, that did not list the feature when they last registered.
-    pub(super) fn lacking<'a>(&'a self, feature: &'a str) -> impl Iterator<Item = &'a NodeId> {
-        let nodes = self.nodes.iter();
-        nodes
-            .filter(move |(_, node)| node.features.iter().all(|name| name != feature))
-            .map(|(id, _)| id)
-    }
-
-    /// The registered brokers that are older than 0.7.0. A stopped broker does not count, whichever release it last ran.
+    /// The registered brokers that are older than 0.8.0. A stopped broker does not count, whichever release it last ran.
     pub(super) fn running_below_floor(&self) -> impl Iterator<Item = &NodeId> {
-        self.lacking(FLOOR).filter(|id| self.live.contains_key(*id))
+        self.nodes
+            .iter()
+            .filter(|(_, node)| node.features.iter().all(|name| name != FLOOR))
+            .map(|(id, _)| id)
+            .filter(|id| self.live.contains_key(*id))
     }
 
-    /// The write that makes the cluster need [`FLOOR`]. The planner of 0.7.0 drops it while there is no work queue.
+    /// The write that makes a cluster of an earlier release need [`FLOOR`].
     pub(super) fn require_floor(&self) -> Option<Step> {
         let old = self.cluster.as_ref()?;
         if old.needs.iter().any(|name| name == FLOOR) || !self.unreadable.is_empty() {

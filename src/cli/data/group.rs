@@ -396,18 +396,8 @@ impl Named {
 
     async fn judge_moves(&self, client: &Client, moves: &[Move]) -> Result<Findings> {
         let mut findings = Findings::default();
-        let with_letters = moves
-            .iter()
-            .filter(|planned| planned.dead_letters_again > 0);
-        let statuses = each(with_letters, async |planned| {
-            ask_status(client, planned.shard, &self.group, None).await
-        })
-        .await?;
         let count: usize = moves.iter().map(|planned| planned.dead_letters_again).sum();
-        if statuses.iter().any(Option::is_none) {
-            let skipped = "a broker before 0.8.0 leaves dead letters out of a replay, so redrive them first, and repeats discarded records";
-            findings.warnings.push(skipped.to_owned());
-        } else if count > 0 {
+        if count > 0 {
             let plural = if count == 1 { "" } else { "s" };
             findings.warnings.push(format!(
                 "the replay includes {count} dead letter{plural}; discard those that must not be delivered again first"

@@ -44,10 +44,6 @@ impl Findings {
                 "the group has members: {sign}. Their next poll would create it again, and repeat all records; \
                  stop them first, or add --force"
             ));
-        } else if shards.iter().any(|shard| shard.status.is_none()) {
-            let unknown = "a broker before 0.8.0 does not tell whether the group has idle members, \
-                           which would create it again and repeat all records";
-            self.warnings.push(unknown.to_owned());
         }
     }
 
@@ -120,9 +116,7 @@ type Verdict = std::result::Result<RewindView, String>;
 async fn measure(client: &Client, shard: u32, group: &str, to: u64) -> Result<Verdict> {
     let began = Instant::now();
     while began.elapsed() < MEASURING_PATIENCE {
-        let Some(status) = ask_status(client, shard, group, Some(to)).await? else {
-            break;
-        };
+        let status = ask_status(client, shard, group, Some(to)).await?;
         match (status.rewind_refusal, status.rewind) {
             (Some(reason), _) if began.elapsed() >= FOLLOWER_PATIENCE => return Ok(Err(reason)),
             (Some(_), _) | (None, Some(RewindView::Measuring)) => {

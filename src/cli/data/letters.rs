@@ -280,13 +280,8 @@ impl Chosen {
                 request_id: 0
             }
         );
-        match client.call::<CacheOk>(shard, &request).await {
-            Ok(_) => Ok(()),
-            Err(Fault::Unsupported) => Err(CommandError::failed(format!(
-                "the leader of shard {shard} can discard only dead letters; upgrade it to 0.8.0"
-            ))),
-            Err(fault) => Err(fault.into()),
-        }
+        client.call::<CacheOk>(shard, &request).await?;
+        Ok(())
     }
 
     async fn apply_all(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use felix_uring_client::{Client, Fault, request};
+use felix_uring_client::{Client, request};
 use felix_uring_protocol::wire::client::group_status::{GroupStatus, GroupStatusView};
 use serde_json::{Value, json};
 
@@ -26,13 +26,12 @@ const COLUMNS: [&str; 10] = [
     "member",
 ];
 
-/// `None` from a leader before 0.8.0.
 pub(super) async fn ask_status(
     client: &Client,
     shard: u32,
     group: &str,
     rewind_to: Option<u64>,
-) -> Result<Option<GroupStatusView>> {
+) -> Result<GroupStatusView> {
     let request = request!(
         client,
         GroupStatus {
@@ -43,11 +42,7 @@ pub(super) async fn ask_status(
             request_id: 0
         }
     );
-    match client.call(shard, &request).await {
-        Ok(status) => Ok(Some(status)),
-        Err(Fault::Unsupported) => Ok(None),
-        Err(fault) => Err(lookup_error(fault)),
-    }
+    client.call(shard, &request).await.map_err(lookup_error)
 }
 
 /// A group in one shard.
@@ -55,29 +50,27 @@ pub(super) struct Described {
     pub shard: u32,
     pub position: Option<u64>,
     pub in_flight: u64,
-    /// The fields that every broker tells.
+    /// The fields of `group_describe`.
     pub counts: Value,
-    pub status: Option<GroupStatusView>,
+    pub status: GroupStatusView,
 }
 
 impl Described {
     pub(super) fn json(&self) -> Value {
-        let status = self.status.as_ref();
+        let status = &self.status;
         let mut row = self.counts.clone();
-        row["backlog_bytes"] = json!(status.and_then(|status| status.backlog_bytes));
-        row["max_backlog_bytes"] = json!(status.and_then(|status| status.max_backlog_bytes));
-        row["last_poll_ms_ago"] = json!(status.and_then(|status| status.last_poll_ms_ago));
-        row["waiting_polls"] = json!(status.map(|status| status.waiting_polls));
-        row["next_retry"] = json!(status.map(|status| &status.next_retry));
-        row["oldest_claim"] = json!(status.map(|status| &status.oldest_claim));
+        row["backlog_bytes"] = json!(status.backlog_bytes);
+        row["max_backlog_bytes"] = json!(status.max_backlog_bytes);
+        row["last_poll_ms_ago"] = json!(status.last_poll_ms_ago);
+        row["waiting_polls"] = json!(status.waiting_polls);
+        row["next_retry"] = json!(status.next_retry);
+        row["oldest_claim"] = json!(status.oldest_claim);
         row
     }
 
     fn cells(&self) -> Value {
         let mut row = self.counts.clone();
-        let Some(status) = &self.status else {
-            return row;
-        };
+        let status = &self.status;
         if let Some(limit) = status.max_backlog_bytes {
             let bytes = status.backlog_bytes.map_or("?".to_owned(), size);
             row["backlog"] = format!("{bytes}/{}", size(limit)).into();
@@ -107,7 +100,7 @@ impl Described {
         if self.in_flight > 0 {
             return Some(format!("a record of shard {shard} is claimed"));
         }
-        let status = self.status.as_ref()?;
+        let status = &self.status;
         if status.waiting_polls > 0 {
             return Some(format!("a poll waits in shard {shard}"));
         }
@@ -158,11 +151,11 @@ mod tests {
             position: None,
             in_flight: 0,
             counts: json!({}),
-            status: Some(GroupStatusView {
+            status: GroupStatusView {
                 last_poll_ms_ago: Some(0),
                 last_connected_poll_ms_ago: connected_ms_ago,
                 ..GroupStatusView::default()
-            }),
+            },
         }
     }
 

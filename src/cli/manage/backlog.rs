@@ -73,7 +73,7 @@ pub(super) fn note_refusals(
     if let Some(shards) = some_shards(shards.filter(|shard| !backlogs.contains_key(shard))) {
         plan.warn([format!(
             "could not find out whether the backlog of {shards} would be at max-backlog-bytes, where publishes are \
-             refused; that takes the admin port of a leader of 0.8.0 or later"
+             refused; that takes the admin port of their leader"
         )]);
     }
 }

@@ -48,8 +48,8 @@ impl Limits {
     }
 }
 
-/// A row of a broker's table that stands for no stream, and says that the broker obeys head trims. Older releases take it
-/// for a stream that they do not have.
+/// A row of a broker's table that stands for no stream, and says that the broker obeys head trims. A leader of 0.8.0
+/// trims nothing while a follower lacks it.
 pub const OBEYS_TRIMS: (u64, Limits) = (
     1,
     Limits {
@@ -58,7 +58,8 @@ pub const OBEYS_TRIMS: (u64, Limits) = (
     },
 );
 
-/// A row that says that the broker's table has a [`kept_groups_row`] for each work queue.
+/// A row that says that the broker's table has a [`kept_groups_row`] for each work queue. 0.8.0 reads those only
+/// beside this one.
 pub const NAMES_KEPT_GROUPS: (u64, Limits) = (2, OBEYS_TRIMS.1);
 
 /// The row that says for which groups a broker keeps the records of the work queue with this key.

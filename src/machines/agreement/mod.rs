@@ -2,7 +2,8 @@
 //!
 //! Once a second a broker *surveys* each peer: it requests a [`Report`] of the peer's limits, wall clock and *steady
 //! clock* (wall time that ignores steps of the system clock). [`Survey`] combines the answers into the [`Agreement`]
-//! that all its cores use. Peers of older releases refuse the request and have no vote.
+//! that all its cores use. An *older* peer, which has only the protocol without our extensions, refuses the request and
+//! has no vote.
 
 mod clock;
 mod limits;
@@ -33,12 +34,12 @@ pub struct Agreement {
 pub struct Policy {
     pub own: Arc<LimitTable>,
     peers: Vec<Arc<LimitTable>>,
-    /// The peers that refuse the survey because they run an older release.
+    /// The peers that refuse the survey.
     older_peers: Vec<NodeId>,
     /// The peers that have answered the survey.
     current_peers: Vec<NodeId>,
-    /// Those of them that have answered lately, and whether each obeys head trims.
-    trimming_peers: Vec<(NodeId, bool)>,
+    /// Those of them that have answered lately.
+    responsive_peers: Vec<NodeId>,
     /// A majority of brokers has answered the survey, refused it, or been silent for `grace_us`.
     pub is_informed: bool,
     grace_us: u64,
@@ -104,12 +105,12 @@ impl Policy {
     /// period began before this broker joined, so this broker must delete nothing.
     pub fn keeps_for_other_groups(&self, queue: u64, groups: &BTreeSet<String>) -> bool {
         let (own, _) = kept_groups_row(queue, groups);
-        self.peers.iter().any(|peer| {
-            peer.has_row(NAMES_KEPT_GROUPS.0) && peer.has_row(queue) && !peer.has_row(own)
-        })
+        self.peers
+            .iter()
+            .any(|peer| peer.has_row(queue) && !peer.has_row(own))
     }
 
-    /// Whether none of a shard's `followers` runs an older release, and those that have answered the survey form, with
+    /// Whether none of a shard's `followers` refuses the survey, and those that have answered the survey form, with
     /// this broker, a majority of its replicas.
     pub fn are_current<'a>(&self, followers: impl Iterator<Item = &'a NodeId>) -> bool {
         let (mut replicas, mut current) = (1, 1);
@@ -127,12 +128,11 @@ impl Policy {
     pub fn obey_trims<'a>(&self, followers: impl Iterator<Item = &'a NodeId>) -> Option<bool> {
         let (mut replicas, mut obeying) = (1, 1);
         for node in followers {
-            let known = self.trimming_peers.iter().find(|it| it.0 == *node);
-            if self.is_older(node) || known.is_some_and(|it| !it.1) {
+            if self.is_older(node) {
                 return Some(false);
             }
             replicas += 1;
-            obeying += usize::from(known.is_some());
+            obeying += usize::from(self.responsive_peers.contains(node));
         }
         (2 * obeying > replicas).then_some(true)
     }
@@ -141,7 +141,7 @@ impl Policy {
         !self.older_peers.is_empty()
     }
 
-    /// Whether `node` runs an older release, which as a leader does not tell its followers how far to trim.
+    /// Whether `node` refuses the survey. As a leader, such a peer does not tell its followers how far to trim.
     pub fn is_older(&self, node: &NodeId) -> bool {
         self.older_peers.contains(node)
     }

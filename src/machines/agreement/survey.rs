@@ -8,7 +8,7 @@ use std::time::Duration;
 use felix_uring_protocol::ids::NodeId;
 
 use super::clock::Clock;
-use super::{Agreement, LimitTable, Limits, OBEYS_TRIMS, Policy, Report, Time};
+use super::{Agreement, LimitTable, Limits, Policy, Report, Time};
 use crate::MonoTime;
 
 /// The least time between requests to a peer. It is just under the one-second housekeeping interval, so that every tick
@@ -153,9 +153,8 @@ impl Survey {
             }
             settled += usize::from(is_silent || peer.is_older || peer.limits.is_some());
             policy.peers.extend(peer.limits.clone());
-            if let Some(table) = peer.limits.as_ref().filter(|_| !is_silent) {
-                let obeys = table.streams.first() == Some(&OBEYS_TRIMS);
-                policy.trimming_peers.push((node.clone(), obeys));
+            if peer.limits.is_some() && !is_silent {
+                policy.responsive_peers.push(node.clone());
             }
             let is_current = peer.limits.is_some();
             policy

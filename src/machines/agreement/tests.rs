@@ -262,23 +262,22 @@ fn trims_wait_for_a_majority_and_are_off_beside_an_older_follower() {
         survey.conclude(now, 0).policy.obey_trims(followers.iter()),
         None
     );
-    for (node, obeys) in followers.iter().zip([true, false]) {
-        let table = LimitTable::new(
-            Limits::default(),
-            Vec::from_iter(obeys.then_some(OBEYS_TRIMS)),
-        );
-        let report = Report {
-            wall_us: 0,
-            steady_us: 0,
-            is_confirmed: false,
-            limits: Some(Arc::new(table)),
-        };
-        survey.on_report(node, report, now);
-        assert_eq!(
-            survey.conclude(now, 0).policy.obey_trims(followers.iter()),
-            Some(obeys)
-        );
-    }
+    let report = Report {
+        wall_us: 0,
+        steady_us: 0,
+        is_confirmed: false,
+        limits: Some(Arc::new(LimitTable::new(Limits::default(), Vec::new()))),
+    };
+    survey.on_report(&followers[0], report, now);
+    assert_eq!(
+        survey.conclude(now, 0).policy.obey_trims(followers.iter()),
+        Some(true)
+    );
+    survey.on_refused(&followers[1]);
+    assert_eq!(
+        survey.conclude(now, 0).policy.obey_trims(followers.iter()),
+        Some(false)
+    );
 }
 
 #[test]

@@ -125,7 +125,7 @@ async fn a_trimmed_stream_keeps_its_offsets_and_the_state_of_trimmed_commits() {
         call(&mut s, "whole", read(last)).await["records"][0]["payload"],
         blob("last")
     );
-    let shift = backups.restore("@kept --as @moved --new-offsets");
+    let shift = backups.restore("@kept --as @moved");
     assert_eq!(
         call(&mut s, "moved", state_get("later")).await["version"],
         shift + 1

@@ -181,8 +181,8 @@ async fn a_restored_group_remembers_how_many_jobs_it_lost() {
     call(s, FIRST, of_group("group_ack", 3)).await;
     assert_eq!(group_list(&brokers, FIRST)["lost"], 2);
     backups.create("");
-    for (name, flag) in [("moved", "--new-offsets"), ("kept", "--keep-offsets")] {
-        backups.run(&format!("restore @first --as @{name} {flag}"));
-        assert_eq!(group_list(&brokers, name)["lost"], 2, "{flag}");
+    for (name, flag) in [("moved", ""), ("kept", " --keep-offsets")] {
+        backups.run(&format!("restore @first --as @{name}{flag}"));
+        assert_eq!(group_list(&brokers, name)["lost"], 2, "{name}");
     }
 }

@@ -100,7 +100,7 @@ async fn scattered_retries_outlast_their_leader_and_are_restored_and_replayed() 
     brokers.start_node(1);
     let backups = Backups::of(&brokers);
     backups.create("");
-    let report = backups.run("restore @s0 --as @again --new-offsets");
+    let report = backups.run("restore @s0 --as @again");
     let shift = report["names"][0]["offset_shift"].as_u64().unwrap();
     let (_client, mut s) = client(&brokers, brokers.shard("again").leader).await;
     let retries = (3..3 + BATCH).map(|n| (shift + 2 * n, 2));

@@ -1,4 +1,4 @@
-//! A broker does not join beside a running broker that is older than 0.7.0.
+//! A broker does not join beside a running broker that is older than 0.8.0.
 
 use serde_json::json;
 
@@ -19,7 +19,7 @@ fn an_old_broker_keeps_a_new_one_out_only_while_it_runs() {
     let address = silent.local_addr().unwrap().to_string();
     let node = json!({
         "v": 1, "client": address, "internal": address, "weight": 1, "intent": "active",
-        "features": ["in-sync-replicas"],
+        "features": ["in-sync-replicas", "work-queues"],
     });
     let mut cluster = keys["cluster"].clone();
     cluster["needs"] = json!(["in-sync-replicas"]);
@@ -33,14 +33,14 @@ fn an_old_broker_keeps_a_new_one_out_only_while_it_runs() {
     assert!(broker.wait_ready().is_err());
     let log = brokers.log(0);
     assert!(
-        log.contains("beside old") && log.contains("to 0.7.0"),
+        log.contains("beside old") && log.contains("to 0.8.0"),
         "{log}"
     );
 
     brokers.etcdctl("del /felix-uring/live/old");
     brokers.start_all();
-    eventually("the cluster needs the feature of 0.7.0", || {
+    eventually("the cluster needs the feature of 0.8.0", || {
         let keys = brokers.etcd().keys().unwrap();
-        keys["cluster"]["needs"] == json!(["in-sync-replicas", "work-queues"])
+        keys["cluster"]["needs"] == json!(["in-sync-replicas", "deferred-quorum"])
     });
 }

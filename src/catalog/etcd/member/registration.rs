@@ -137,8 +137,8 @@ impl Member {
         }
     }
 
-    /// Refuses to join beside a running broker of a release before 0.7.0, whose leases, for one, outlast this release's
-    /// wait for them.
+    /// Refuses to join beside a running broker of a release before 0.8.0, whose planner, for one, would never make a
+    /// name `quorum` once its new replicas are filled.
     pub(super) fn check_floor(&mut self) {
         if self.has_registered() || !self.is_current() {
             return;
@@ -151,7 +151,7 @@ impl Member {
         let others = Vec::from_iter(others.map(NodeId::as_str)).join(", ");
         if !others.is_empty() {
             self.fail(format!(
-                "this release cannot join beside {others}, whose release is older than 0.7.0; upgrade every broker to 0.7.0 \
+                "this release cannot join beside {others}, whose release is older than 0.8.0; upgrade every broker to 0.8.0 \
                  first, or stop them all. A broker that was killed counts as running for its catalog-lease-s"
             ));
         }
@@ -389,16 +389,17 @@ mod tests {
     }
 
     #[test]
-    fn a_broker_refuses_to_join_only_beside_a_running_release_before_0_7() {
-        let (of_0_6, of_0_7) = (&FEATURES[..11], &FEATURES[..12]);
-        let why = refusal("old", of_0_6, true).unwrap();
+    fn a_broker_refuses_to_join_only_beside_a_running_release_before_0_8() {
+        let of_0_7 = &FEATURES[..12];
+        let of_0_8 = &FEATURES[..13];
+        let why = refusal("old", of_0_7, true).unwrap();
         assert!(
-            why.contains("beside old") && why.contains("to 0.7.0"),
+            why.contains("beside old") && why.contains("to 0.8.0"),
             "{why}"
         );
-        assert_eq!(refusal("old", of_0_6, false), None);
-        assert_eq!(refusal("a", of_0_6, true), None);
-        assert_eq!(refusal("previous", of_0_7, true), None);
+        assert_eq!(refusal("old", of_0_7, false), None);
+        assert_eq!(refusal("a", of_0_7, true), None);
+        assert_eq!(refusal("previous", of_0_8, true), None);
     }
 
     #[test]

@@ -238,7 +238,7 @@ fn a_rebalance_onto_new_brokers_keeps_the_cores_even() {
 }
 
 #[test]
-fn the_planner_keeps_releases_before_0_7_out_for_good() {
+fn the_planner_keeps_releases_before_0_8_out_for_good() {
     let mut store = Store::of(1);
     assert!(store.0.require_floor().is_none());
     let mut cluster = Cluster::new(Id(1), None, ClusterState::Running);
@@ -246,5 +246,5 @@ fn the_planner_keeps_releases_before_0_7_out_for_good() {
     store.apply(Step::put(&Key::Cluster, 0, &cluster));
     store.create("s", 1, 1);
     let needs = &store.0.cluster.as_ref().unwrap().needs;
-    assert_eq!(*needs, ["in-sync-replicas", "work-queues"]);
+    assert_eq!(*needs, ["in-sync-replicas", "deferred-quorum"]);
 }

@@ -53,9 +53,6 @@ pub(super) struct RestoreArgs {
     /// Leave the records of streams at their saved offsets; readers that had gone past the backup then skip new records
     #[arg(long)]
     keep_offsets: bool,
-    /// The default: move the records above every offset that their names have had
-    #[arg(long, hide = true, conflicts_with = "keep_offsets")]
-    new_offsets: bool,
     /// Go on although keys, issuers or tokens that were withdrawn become valid again
     #[arg(long)]
     restore_access: bool,
