@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-LIBRARY = re.compile(r"src/(?!bin/)\w+/|(?:bench|storage-uring|shard-executor)/src/(?!main\.rs)")
+LIBRARY = re.compile(r"(?:src/\w+|(?:bench|storage-uring|shard-executor)/src)/(?!main\.rs|tests/)")
 # The sources of what `felix_uring` exports. Their items with `#[doc(hidden)]` are internal.
 DOCUMENTED = re.compile(
     r"src/protocol/(wire/|permission/|ids|limits|units|version|host_port|tls_refusal)|src/server/tls/"

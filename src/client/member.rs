@@ -8,9 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use felix_uring_protocol::limits::MAX_ACKS_PER_REQUEST;
 use felix_uring_protocol::wire::client::messages::{
-    CacheOk, GroupAckAll, GroupAcked, GroupDefaults, GroupDefaultsView, GroupDescribe,
-    GroupExtend, GroupExtended, GroupInfo, GroupNack, GroupPoll, GroupProbe, GroupRecord,
-    GroupRecords, GroupRelease,
+    CacheOk, GroupAckAll, GroupAcked, GroupDefaults, GroupDefaultsView, GroupDescribe, GroupExtend,
+    GroupExtended, GroupInfo, GroupNack, GroupPoll, GroupProbe, GroupRecord, GroupRecords,
+    GroupRelease,
 };
 use felix_uring_protocol::wire::client::{ErrorCode, Message};
 

@@ -17,6 +17,7 @@
 //! * `applications`: clients that use producers, locks, commits and a watch, and a check of the answers they get.
 //! * `successions`: changes of leader over the replication machines alone, drawn or searched exhaustively.
 //! * `profile`: fault-free runs on a host without checkers, for counting instructions.
+//! * `suite`: the tests that run the event loop.
 //! * `administration`: an operator's catalog edits, which the broker's real code accepts or refuses.
 
 #![warn(unreachable_pub)]
@@ -53,11 +54,11 @@ mod random;
 mod rot;
 mod scenarios;
 pub mod seeds;
-#[cfg(test)]
 mod short_way;
 mod storage;
 mod subscribers;
 mod successions;
+pub mod suite;
 mod tenancy;
 mod trace;
 mod work_queues;

@@ -14,7 +14,7 @@ thread_local! {
 }
 
 pub(crate) fn apply(limits: &mut Limits) {
-    limits.has_short_appends = IS_ON.get();
+    limits.has_short_appends &= IS_ON.get();
 }
 
 fn assert_alike(what: &str, run: impl Fn() -> SeedReport) {
@@ -29,7 +29,6 @@ fn assert_alike(what: &str, run: impl Fn() -> SeedReport) {
     );
 }
 
-#[test]
 fn the_short_way_changes_nothing_in_random_clusters() {
     for seed in 0..12 {
         for is_on_etcd in [false, true] {
@@ -40,7 +39,6 @@ fn the_short_way_changes_nothing_in_random_clusters() {
 }
 
 /// These reach the states in which a write has to wait or is refused.
-#[test]
 fn the_short_way_changes_nothing_where_writes_wait() {
     for name in [
         "runs_meet_hand_overs",
@@ -55,4 +53,9 @@ fn the_short_way_changes_nothing_where_writes_wait() {
     ] {
         assert_alike(name, || run_scenario(name, 0, false).expect("it is listed"));
     }
+}
+
+crate::suite::tests! {
+    the_short_way_changes_nothing_in_random_clusters,
+    the_short_way_changes_nothing_where_writes_wait,
 }

@@ -410,14 +410,13 @@ mod tests {
         assert_eq!(again.split(1).freeze().as_ptr(), address);
     }
 
+    #[test_host::needs(numa)]
     #[test]
     fn another_thread_faults_a_slab_in_on_the_node_of_its_core() {
         let mut pool = SlabPool::new(HUGE_PAGE, 4);
         pool.is_growing = true;
         let [probe, slab] = [(); 2].map(|()| pool.poll_unfaulted().unwrap());
-        if !probe.prefer_node() {
-            return eprintln!("SKIPPED: this host has no NUMA policies");
-        }
+        assert!(probe.prefer_node());
         let (start, node) = (slab.slab.start.as_ptr() as usize, slab.node);
         std::thread::spawn(|| slab.fault_in()).join().unwrap();
         let maps = std::fs::read_to_string("/proc/self/numa_maps").unwrap();

@@ -65,20 +65,21 @@ mod names {
         };
     }
     mod ids {
-        use felix_uring::ids::{Name, 
-            CoreId, CorrelationId, Generation, NameError, Namespace, NodeId, Offset, ShardId,
+        use felix_uring::ids::{
+            CoreId, CorrelationId, Generation, Name, NameError, Namespace, NodeId, Offset, ShardId,
             ShardKind, StreamName, TenantId,
         };
     }
     mod limits {
-        use felix_uring::limits::{MAX_STREAM_SHARDS, MAX_ACKS_PER_REQUEST, 
+        use felix_uring::limits::{
             CACHE_INDEX_BYTES_PER_CORE, CACHE_VALUE_BYTES_PER_CORE, FIRST_BATCH_SEARCH_BYTES,
             FOLLOWER_COMPARE_READ_BYTES, FOLLOWER_OWED_ANSWERS, FOLLOWER_WAITING_BYTES,
-            FOLLOWER_WAITING_REQUESTS, MAX_CACHE_KEY_BYTES, MAX_CLIENT_FRAME_BYTES,
-            MAX_CREDENTIAL_BYTES, MAX_GROUP_HELD_PER_CORE, MAX_GROUP_MEMBER_BYTES,
-            MAX_GROUP_NAME_BYTES, MAX_GROUPS_PER_CORE, MAX_INTERNAL_BODY_BYTES, MAX_NAME_BYTES,
-            MAX_PAYLOADS, MAX_PRODUCERS_PER_CORE, MAX_RECORD_BYTES, MAX_RETENTION_AGE_S,
-            MAX_RETENTION_BYTES, MAX_SNAPSHOT_KEYS, MAX_STR_BYTES, MAX_UNAUTHENTICATED_FRAME_BYTES,
+            FOLLOWER_WAITING_REQUESTS, MAX_ACKS_PER_REQUEST, MAX_CACHE_KEY_BYTES,
+            MAX_CLIENT_FRAME_BYTES, MAX_CREDENTIAL_BYTES, MAX_GROUP_HELD_PER_CORE,
+            MAX_GROUP_MEMBER_BYTES, MAX_GROUP_NAME_BYTES, MAX_GROUPS_PER_CORE,
+            MAX_INTERNAL_BODY_BYTES, MAX_NAME_BYTES, MAX_PAYLOADS, MAX_PRODUCERS_PER_CORE,
+            MAX_RECORD_BYTES, MAX_RETENTION_AGE_S, MAX_RETENTION_BYTES, MAX_SNAPSHOT_KEYS,
+            MAX_STR_BYTES, MAX_STREAM_SHARDS, MAX_UNAUTHENTICATED_FRAME_BYTES,
             PEER_REPLICATION_BYTES, SHIP_BATCH_BYTES, SHIP_BATCH_RECORDS, SHIP_LANE_BYTES,
             SHIP_LANE_DISK_READS, SHIP_LANE_REQUESTS, SHIP_WINDOW_BATCHES, SHIP_WINDOW_BYTES,
             SNAPSHOT_KEYS_PER_CORE, STATE_INDEX_BYTES_PER_CORE,
@@ -111,7 +112,7 @@ mod names {
         use felix_uring::wire::client::ack::{PublishAck, PublishOutcome, ShardOwner};
     }
     mod wire_client_answers {
-        use felix_uring::wire::client::answers::{TrimOk, SubscriptionEnded, 
+        use felix_uring::wire::client::answers::{
             Answer, AuthOk, BrokerAddress, CacheConditionResult, CacheEvent, CacheOk,
             CacheShardsView, CacheValue, CacheWatchLagged, CacheWatchStarted, CommitOk,
             CounterValue, CursorErrorReason, ErrorAnswer, Event, EventJsonBatch, EventStreamHello,
@@ -119,8 +120,8 @@ mod names {
             GroupRecord, GroupRecords, NotLeader, OffsetValue, PlainOk, ProducerInitOk,
             PublishErrorAnswer, PublishOk, PublishRefused, RefusedReason, ShardMoved,
             ShardOwnerView, ShardOwnersView, StateValue, StreamDeleted, StreamRecord,
-            StreamRecords, StreamShardsView, SubscribeCursorError, Subscribed, SubscriptionLagged,
-            TopologyView, Unsupported,
+            StreamRecords, StreamShardsView, SubscribeCursorError, Subscribed, SubscriptionEnded,
+            SubscriptionLagged, TopologyView, TrimOk, Unsupported,
         };
     }
     mod wire_client_blob {
@@ -149,25 +150,29 @@ mod names {
         use felix_uring::wire::client::json::{decode_line, encode_line};
     }
     mod wire_client_messages {
-        use felix_uring::wire::client::messages::{TrimOk, TrimBefore, Trim, SubscriptionEnded, LogStartView, LogStart, ListedGroup, GroupSkip, GroupRelease, GroupProbe, GroupPage, GroupList, GroupDefaultsView, GroupDefaults, GroupAcked, GroupAckAll, DiskHolder, ClockRequest, ClockReading, 
+        use felix_uring::wire::client::messages::{
             AckMode, Answer, Auth, AuthOk, BrokerAddress, CacheCondition, CacheConditionResult,
             CacheDelete, CacheDeleteIf, CacheEvent, CacheGet, CacheOk, CachePut, CachePutIf,
             CacheShards, CacheShardsView, CacheValue, CacheWatch, CacheWatchLagged,
-            CacheWatchStarted, Commit, CommitOk, CounterAdd, CounterGet, CounterValue,
-            CursorErrorReason, ErrorAnswer, Event, EventJsonBatch, EventStreamHello, Extension,
-            GroupAck, GroupDeadLetter, GroupDeadLetterList, GroupDeadLetters, GroupDelete,
-            GroupDeleted, GroupDescribe, GroupDiscard, GroupExtend, GroupExtended, GroupInfo,
-            GroupNack, GroupPoll, GroupPosition, GroupRecord, GroupRecords, GroupRedrive,
-            GroupSeek, InspectedAssignment, InspectedReplica, InspectedSubscription, Malformed,
-            Message, MissingRequestId, NotLeader, OffsetForTime, OffsetValue, OwnedKind, PlainOk,
-            ProducerInit, ProducerInitOk, Publish, PublishErrorAnswer, PublishIdempotent,
-            PublishIf, PublishJsonBatch, PublishOk, PublishRefused, PublishWidth, RefusedReason,
-            Request, RoutingMode, ShardInspect, ShardInspectInfo, ShardInspection, ShardMoved,
-            ShardOwnerView, ShardOwners, ShardOwnersView, StartAt, StateChange, StateGet,
-            StateValue, StreamDeleted, StreamRead, StreamRecord, StreamRecords, StreamShards,
-            StreamShardsView, Subscribe, SubscribeCursorError, Subscribed, SubscriptionCursor,
+            CacheWatchStarted, ClockReading, ClockRequest, Commit, CommitOk, CounterAdd,
+            CounterGet, CounterValue, CursorErrorReason, DiskHolder, ErrorAnswer, Event,
+            EventJsonBatch, EventStreamHello, Extension, GroupAck, GroupAckAll, GroupAcked,
+            GroupDeadLetter, GroupDeadLetterList, GroupDeadLetters, GroupDefaults,
+            GroupDefaultsView, GroupDelete, GroupDeleted, GroupDescribe, GroupDiscard, GroupExtend,
+            GroupExtended, GroupInfo, GroupList, GroupNack, GroupPage, GroupPoll, GroupPosition,
+            GroupProbe, GroupRecord, GroupRecords, GroupRedrive, GroupRelease, GroupSeek,
+            GroupSkip, InspectedAssignment, InspectedReplica, InspectedSubscription, ListedGroup,
+            LogStart, LogStartView, Malformed, Message, MissingRequestId, NotLeader, OffsetForTime,
+            OffsetValue, OwnedKind, PlainOk, ProducerInit, ProducerInitOk, Publish,
+            PublishErrorAnswer, PublishIdempotent, PublishIf, PublishJsonBatch, PublishOk,
+            PublishRefused, PublishWidth, RefusedReason, Request, RoutingMode, ShardInspect,
+            ShardInspectInfo, ShardInspection, ShardMoved, ShardOwnerView, ShardOwners,
+            ShardOwnersView, StartAt, StateChange, StateGet, StateValue, StreamDeleted, StreamRead,
+            StreamRecord, StreamRecords, StreamShards, StreamShardsView, Subscribe,
+            SubscribeCursorError, Subscribed, SubscriptionCursor, SubscriptionEnded,
             SubscriptionFilter, SubscriptionLagged, SubscriptionsList, SubscriptionsListInfo,
-            Topology, TopologyView, Unsupported, WatchTarget, encode_message,
+            Topology, TopologyView, Trim, TrimBefore, TrimOk, Unsupported, WatchTarget,
+            encode_message,
         };
     }
     mod wire_client_publish {
@@ -187,31 +192,33 @@ mod names {
         };
     }
     mod wire_client_requests {
-        use felix_uring::wire::client::requests::{TrimBefore, 
+        use felix_uring::wire::client::requests::{
             AckMode, Auth, CacheCondition, CacheDelete, CacheDeleteIf, CacheGet, CachePut,
             CachePutIf, CacheShards, CacheWatch, Commit, CounterAdd, CounterGet, Extension,
             GroupAck, GroupDeadLetter, GroupDeadLetters, GroupDelete, GroupDescribe, GroupDiscard,
             GroupExtend, GroupNack, GroupPoll, GroupRedrive, GroupSeek, MissingRequestId,
             OffsetForTime, OwnedKind, ProducerInit, Publish, PublishIdempotent, PublishIf,
             PublishJsonBatch, PublishWidth, Request, RoutingMode, ShardOwners, StartAt,
-            StateChange, StateGet, StreamRead, StreamShards, Subscribe, Topology, WatchTarget,
+            StateChange, StateGet, StreamRead, StreamShards, Subscribe, Topology, TrimBefore,
+            WatchTarget,
         };
     }
     mod wire_internal {
-        use felix_uring::wire::internal::{put_varint, MarkedRecords, 
+        use felix_uring::wire::internal::{
             AckMode, AnswerFault, BackupAnswer, BackupOp, BackupRequest, BatchAnswer, BatchEncoder,
             BatchHead, BatchInFrame, BodyError, Bootstrap, BrokenStream, CORRELATION_BYTES,
             CacheOk, CacheOp, CacheOpKind, ConditionalOk, Credential, CredentialHandles,
             CredentialTable, DecodeError, EncodeError, EncodedBatch, EntryAnswer, EntryOutcome,
             ErrorCode, Family, FatalReason, FetchAnswer, FetchForm, FetchRequest, ForwardPublish,
             FrameReader, HEADER_BYTES, HandleFault, Handling, Header, Hello, Inbound, Kind,
-            LogBatch, MAGIC, MAX_RUN_ENTRIES, MAX_SHARED_BATCHES, Message, MultiRecordsWriter,
-            NotLeader, OutgoingSection, Payloads, PayloadsIter, ReadEvent, Rebuild, RecordRole,
-            Records, Refusal, ReplicaLog, ReplicaStatus, ReplicateRefusal, Retry, Role, RunAnswer,
-            RunEntry, RunSection, RunSender, ShardRef, SharedRun, SharedRunHead, Text, VERSION,
-            batch_checksum, correlation_of, decode_body, decode_frame, encode, encode_into,
-            forward_publish_parts, forward_publish_parts_in, on_answer_event, on_request_event,
-            publish_ok_frame, records_parts, refusal, replicate_ok_frame, unsupported_kind_refusal,
+            LogBatch, MAGIC, MAX_RUN_ENTRIES, MAX_SHARED_BATCHES, MarkedRecords, Message,
+            MultiRecordsWriter, NotLeader, OutgoingSection, Payloads, PayloadsIter, ReadEvent,
+            Rebuild, RecordRole, Records, Refusal, ReplicaLog, ReplicaStatus, ReplicateRefusal,
+            Retry, Role, RunAnswer, RunEntry, RunSection, RunSender, ShardRef, SharedRun,
+            SharedRunHead, Text, VERSION, batch_checksum, correlation_of, decode_body,
+            decode_frame, encode, encode_into, forward_publish_parts, forward_publish_parts_in,
+            on_answer_event, on_request_event, publish_ok_frame, put_varint, records_parts,
+            refusal, replicate_ok_frame, unsupported_kind_refusal,
         };
     }
     mod wire_internal_hex {

@@ -27,18 +27,8 @@ WORK = Path(os.environ.get("MUTATION_DIR", ROOT / "target/mutations")).resolve()
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", WORK / "target")).resolve()
 TIMEOUT = ["timeout", "600"]
 OPT_LEVEL = os.environ.get("CARGO_PROFILE_DEV_OPT_LEVEL", "1")
-# In the copy, the program belongs to the simulator's package. The root package would also build the server and the CLI.
-SIM_PROGRAM = b"""
-[[bin]]
-name = "mutated-sim"
-path = "../bin/sim.rs"
-
-[dependencies.clap]
-workspace = true
-
-[dependencies.mimalloc]
-workspace = true
-"""
+# Its tests that run the event loop are a program of their own.
+SIMULATOR = "felix-uring-sim"
 
 
 def start(command: list[str], mutation: str = "") -> subprocess.Popen[str]:
@@ -65,17 +55,17 @@ def cargo(*arguments: str) -> str:
 
 def build_tests(packages: set[str]) -> dict[str, str]:
     """Builds the unit tests of the packages together. Returns the program of each."""
-    arguments = ["--lib", "--no-run", "--no-default-features", "--message-format=json-render-diagnostics"]
+    arguments = ["--lib", "--test=suite", "--no-run", "--no-default-features", "--message-format=json-render-diagnostics"]
     for package in sorted(packages):
         arguments += [f"--package={package}", f"--config=profile.dev.package.{package}.opt-level=0"]
     messages = [json.loads(line) for line in cargo("test", *arguments).splitlines() if line.startswith("{")]
-    return {it["target"]["name"].replace("_", "-"): it["executable"] for it in messages if it.get("executable")}
+    programs = {it["target"]["name"].replace("_", "-"): it["executable"] for it in messages if it.get("executable")}
+    return programs | {SIMULATOR: programs["suite"]}
 
 
 def copy_tree(cases: list[Case]) -> dict[str, str]:
     listed = subprocess.check_output(["git", "ls-files", "-zco", "--exclude-standard"], cwd=ROOT, text=True)
     files = {name: (ROOT / name).read_bytes() for name in listed.split("\0") if (ROOT / name).is_file()}
-    files["src/sim/Cargo.toml"] += SIM_PROGRAM
     sources = {name: content.decode() for name, content in files.items() if name.endswith(".rs")}
     rejected = patch(sources, cases)
     write_tree(WORK / "tree", files | {name: source.encode() for name, source in sources.items()})
@@ -131,7 +121,7 @@ def run_test(case: Case, programs: dict[str, str]) -> str:
     command = [*TIMEOUT, programs[package], name]
     run_unmutated(*command)
     output = start(command, case.name).communicate()[0]
-    failed = re.findall(r"^test (.*) \.\.\. FAILED$", output, re.MULTILINE)
+    failed = re.findall(r"^test (\S+) +\.\.\. FAILED$", output, re.MULTILINE)
     return f"caught by {failed[0]}" if failed else f"SURVIVED {' '.join(case.test)}"
 
 
@@ -169,8 +159,8 @@ def main() -> int:
     cases = [case for case in cases if options.only in (None, "test" if case.test else "sim")]
     rejected = copy_tree(every)
     if not all(case.test for case in cases):
-        cargo("build", "--package=felix-uring-sim")
-        shutil.copy(TARGET / "debug/mutated-sim", WORK / "sim")
+        cargo("build", f"--package={SIMULATOR}")
+        shutil.copy(TARGET / "debug/sim", WORK / "sim")
     has_tests = any(case.test for case in cases)
     programs = build_tests({case.test[0] for case in every if case.test}) if has_tests else {}
 

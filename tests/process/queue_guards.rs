@@ -17,14 +17,14 @@ const MEMBER: &[&str] = &["stream.subscribe:*"];
 const ADMIN: &[&str] = &["stream.subscribe:*", "stream.manage:*"];
 
 /// One broker, whose queue has these settings and so many records.
-async fn start_queue(settings: &str, records: u64) -> Option<Brokers> {
-    let brokers = harness::start(1, |spec| spec.streams.truncate(1))?;
+async fn start_queue(settings: &str, records: u64) -> Brokers {
+    let brokers = harness::start(1, |spec| spec.streams.truncate(1));
     Operator::of(&brokers).change(&format!("set {QUEUE_PATH} {settings}"));
     let (_client, mut publisher) = client(&brokers, 0).await;
     for offset in 0..records {
         publisher.must_publish(QUEUE, format!("r{offset}")).await;
     }
-    Some(brokers)
+    brokers
 }
 
 /// Each record has 1,000 bytes.
@@ -70,12 +70,11 @@ fn describe(brokers: &Brokers, token: String) -> Value {
     ran.stdout.parse::<Value>().unwrap()["shards"][0].take()
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn describe_names_the_holder_of_the_oldest_claim_to_those_who_may_know() {
     let settings = "--keep-for workers --max-backlog-bytes 100KiB --group-retry-delays 1h --group-visibility-timeout 1h";
-    let Some(brokers) = start_queue(settings, 3).await else {
-        return;
-    };
+    let brokers = start_queue(settings, 3).await;
     let billing = token(&brokers, "billing", MEMBER);
     let mut first = GroupClient::connect_with(&brokers, 0, QUEUE, billing.clone()).await;
     first.poll_as("pod\n17", 2).await;
@@ -110,12 +109,11 @@ async fn describe_names_the_holder_of_the_oldest_claim_to_those_who_may_know() {
     assert!(claim["offset"] == 1 && claim["subject"].is_null() && claim["address"].is_null());
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_dead_letter_is_logged_with_its_cause_and_its_queue_is_named() {
     let settings = "--keep-for workers --max-backlog-bytes 1MiB --group-max-attempts 1 --group-visibility-timeout 1h";
-    let Some(brokers) = start_queue(settings, 303).await else {
-        return;
-    };
+    let brokers = start_queue(settings, 303).await;
     let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
     member.poll_as("pod-17", 3).await;
     member.nack(0, 1).await.unwrap();
@@ -171,11 +169,10 @@ fn offsets_in(line: &str) -> Vec<u64> {
         .collect()
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_with_members_is_deleted_only_by_force() {
-    let Some(brokers) = start_queue("--group-visibility-timeout 1h", 1).await else {
-        return;
-    };
+    let brokers = start_queue("--group-visibility-timeout 1h", 1).await;
     let delete = "group delete @ workers --yes";
     let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
     member.poll(1, 0).await;
@@ -208,11 +205,10 @@ async fn a_group_with_members_is_deleted_only_by_force() {
     });
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_that_would_stop_the_publishers_is_made_only_by_force() {
-    let Some(brokers) = start_queue("--keep-for workers", 0).await else {
-        return;
-    };
+    let brokers = start_queue("--keep-for workers", 0).await;
     publish(&brokers, 50).await;
     let operator = Operator::of(&brokers);
     let set = |flags: &str| operator.run(&format!("set {QUEUE_PATH} {flags}"));
@@ -262,11 +258,10 @@ async fn a_change_that_would_stop_the_publishers_is_made_only_by_force() {
     assert!(matches!(outcome, PublishOutcome::Failed(_)));
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plan_says_what_it_replays_and_what_it_could_not_find_out() {
-    let Some(mut brokers) = start_queue("--keep-for workers", 3).await else {
-        return;
-    };
+    let mut brokers = start_queue("--keep-for workers", 3).await;
     let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
     member.poll(3, 0).await;
     for offset in 0..3 {
@@ -281,11 +276,10 @@ async fn a_plan_says_what_it_replays_and_what_it_could_not_find_out() {
     assert_ends(&Operator::of(&brokers).run(&set), 0, "could not find out");
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_replay_from_a_time_skips_no_job_of_a_shard_that_is_behind() {
-    let Some(brokers) = harness::start(1, |_| {}) else {
-        return;
-    };
+    let brokers = harness::start(1, |_| {});
     let jobs = "stream/t1/default/jobs";
     Operator::of(&brokers).change(&format!("create {jobs} --shards 2"));
     let run = |line: String| {

@@ -22,14 +22,14 @@ const QUEUE_PATH: &str = "stream/t1/default/s0";
 const WITNESS: &str = "witness";
 
 /// Three brokers whose streams keep records for a second. The first leads the queue and the witness.
-fn start_queue(settings: &str) -> Option<Brokers> {
+fn start_queue(settings: &str) -> Brokers {
     let brokers = harness::start(3, |spec| {
         spec.streams.truncate(1);
         spec.streams.push(replicated(WITNESS, 3, "quorum"));
         spec.extra_args.push("--retention-age-s=1".into());
-    })?;
+    });
     Operator::of(&brokers).change(&format!("set {QUEUE_PATH} {settings}"));
-    Some(brokers)
+    brokers
 }
 
 /// Runs a data command through this broker, and returns its output.
@@ -98,11 +98,10 @@ async fn publish_records(publisher: &mut Stream, offsets: std::ops::Range<u64>) 
     }
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_replica_keeps_what_a_named_group_has_not_finished() {
-    let Some(mut brokers) = start_queue("--keep-for workers,audit") else {
-        return;
-    };
+    let mut brokers = start_queue("--keep-for workers,audit");
     let (_client, mut publisher) = client(&brokers, 0).await;
     publish_records(&mut publisher, 0..20).await;
     let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
@@ -180,11 +179,10 @@ async fn fill(publisher: &mut Stream) -> (u64, String) {
     panic!("no publish was refused");
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_backlog_refuses_publishes_until_the_workers_have_made_room() {
-    let Some(brokers) = start_queue("--keep-for workers --max-backlog-bytes 20000") else {
-        return;
-    };
+    let brokers = start_queue("--keep-for workers --max-backlog-bytes 20000");
     let (_leader, mut direct) = client(&brokers, 0).await;
     let (_other, mut forwarded) = client(&brokers, 1).await;
     let (taken, text) = fill(&mut direct).await;
@@ -223,11 +221,10 @@ async fn a_full_backlog_refuses_publishes_until_the_workers_have_made_room() {
 }
 
 /// The publish is the first request that makes the new leader read the group's position.
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_publish_that_waits_for_a_new_leader_is_judged_by_the_backlog() {
-    let Some(brokers) = start_queue("--keep-for workers --max-backlog-bytes 20000") else {
-        return;
-    };
+    let brokers = start_queue("--keep-for workers --max-backlog-bytes 20000");
     let (_client, mut publisher) = client(&brokers, 0).await;
     publish_records(&mut publisher, 0..1).await;
     fill(&mut publisher).await;
@@ -254,13 +251,10 @@ async fn a_publish_that_waits_for_a_new_leader_is_judged_by_the_backlog() {
     moves.join().unwrap();
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removing_a_long_retry_delay_lets_an_ordered_group_go_on_also_under_a_new_leader() {
-    let Some(brokers) =
-        start_queue("--keep-for workers --group-order shard --group-retry-delays 12h")
-    else {
-        return;
-    };
+    let brokers = start_queue("--keep-for workers --group-order shard --group-retry-delays 12h");
     let (_client, mut publisher) = client(&brokers, 0).await;
     publish_records(&mut publisher, 0..2).await;
     let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
@@ -277,12 +271,11 @@ async fn removing_a_long_retry_delay_lets_an_ordered_group_go_on_also_under_a_ne
 
 /// The command publishes as an idempotent producer, whose state the leader copies to the end of the log before it
 /// deletes the job.
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drained_queue_has_no_age_although_a_copy_record_follows_its_last_job() {
     const AGE: &str = "felix_consumer_group_oldest_age_seconds";
-    let Some(brokers) = start_queue("--keep-for workers") else {
-        return;
-    };
+    let brokers = start_queue("--keep-for workers");
     command(&brokers, 0, &format!("publish {QUEUE_PATH}"), "r0\n");
     let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
     assert_eq!(member.poll(1, 0).await, [(0, 1)]);
@@ -300,11 +293,10 @@ async fn a_drained_queue_has_no_age_although_a_copy_record_follows_its_last_job(
     brokers.wait_metric(0, AGE, 1.0);
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delayed_job_is_all_of_the_lag_until_it_is_discarded() {
-    let Some(brokers) = start_queue("--keep-for workers --group-retry-delays 12h") else {
-        return;
-    };
+    let brokers = start_queue("--keep-for workers --group-retry-delays 12h");
     let (_client, mut publisher) = client(&brokers, 0).await;
     publish_records(&mut publisher, 0..20).await;
     let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
@@ -334,11 +326,10 @@ async fn a_delayed_job_is_all_of_the_lag_until_it_is_discarded() {
     assert_eq!(member.poll(20, 0).await, []);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_worker_that_waits_for_a_retry_follows_a_shortened_delay() {
-    let Some(brokers) = start_queue("--keep-for workers --group-retry-delays 12h") else {
-        return;
-    };
+    let brokers = start_queue("--keep-for workers --group-retry-delays 12h");
     command(&brokers, 0, &format!("publish {QUEUE_PATH}"), "r0\n");
     // The words of the job are joined by tabs, because `command` splits its line at spaces.
     let job = "test\t$FELIX_RECORD_ATTEMPT\t=\t2";
@@ -354,11 +345,10 @@ fn a_worker_that_waits_for_a_retry_follows_a_shortened_delay() {
     });
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_of_an_emptied_queue_catches_up_under_a_new_leader() {
-    let Some(mut brokers) = start_queue("--keep-for workers") else {
-        return;
-    };
+    let mut brokers = start_queue("--keep-for workers");
     let (_client, mut publisher) = client(&brokers, 0).await;
     publish_records(&mut publisher, 0..2).await;
     let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
@@ -377,12 +367,11 @@ async fn a_follower_of_an_emptied_queue_catches_up_under_a_new_leader() {
     });
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_listing_of_several_pages_has_each_group_once() {
     // The two kept groups have no position, and sort into the first page and after the last stored group.
-    let Some(brokers) = start_queue("--keep-for g098x,later") else {
-        return;
-    };
+    let brokers = start_queue("--keep-for g098x,later");
     let mut names = vec!["g098x", "later"];
     let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
     for number in 0..250 {
@@ -531,11 +520,10 @@ async fn a_loss_right_after_a_restart_is_counted_in_a_shard_that_was_never_polle
     brokers.wait_metric(1, "felix_group_lost_records_total", lag);
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_leader_counts_what_a_trim_takes_from_a_group_that_never_polled_the_shard() {
-    let Some(brokers) = harness::start(3, |_| {}) else {
-        return;
-    };
+    let brokers = harness::start(3, |_| {});
     let operator = Operator::of(&brokers);
     let lead = |shard, leader| {
         operator.change(&format!(

@@ -1,8 +1,7 @@
 //! Every flag, environment variable, metric and status field of an earlier release must still exist. They are listed in
-//! `tests/fixtures/interfaces.txt`. The load tool's names are checked in its own tests.
+//! `tests/fixtures/interfaces.txt`. The names of the load tool and the simulator are checked in their own tests.
 
 use std::collections::BTreeSet;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use clap::CommandFactory;
@@ -52,13 +51,6 @@ fn released_flags_exist() {
     let mut command = Cli::command();
     command.build();
     assert_none_gone(released("flag felix-uring "), flags(&command));
-    let help = run(
-        Command::new(env!("CARGO_BIN_EXE_sim")).arg("--help"),
-        PATIENCE,
-    )
-    .stdout;
-    let words = help.split_whitespace().map(String::from);
-    assert_none_gone(released("flag sim "), words);
 }
 
 #[test]

@@ -122,11 +122,10 @@ async fn with_a_file_differences_are_named_and_the_way_out_ends_them() {
     assert_eq!(report["records"], COUNT + 5, "the others are compared");
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_etcd_the_way_out_ends_a_difference_and_damage_is_named() {
-    let Some(mut brokers) = harness::start(3, |_| {}) else {
-        return;
-    };
+    let mut brokers = harness::start(3, |_| {});
     publish(&brokers).await;
     verify(&brokers, "", 0);
     brokers.stop(0);

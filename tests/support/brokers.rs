@@ -1,7 +1,6 @@
 //! Test clusters of real broker processes, with two streams, `FIRST` and `SECOND`, that fixed nodes lead.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use felix_uring::auth::{MintRequest, mint};
@@ -66,11 +65,12 @@ pub fn default_timeouts(spec: &mut ClusterSpec) {
     spec.env.retain(|(name, _)| !name.ends_with("_MS"));
 }
 
-/// Takes the usable CPUs in turn. Left to themselves, all brokers would pin their core to the same one.
-fn next_cpu() -> usize {
-    static TURN: AtomicUsize = AtomicUsize::new(0);
+/// The usable CPUs in turn, from a random one on. Left to themselves, the brokers of all tests would pin their core to the
+/// same one.
+fn cpus_in_turn() -> impl Iterator<Item = usize> {
     let cpus = shard_executor::topology::allowed_cpus().expect("the CPU set");
-    cpus[TURN.fetch_add(1, Ordering::Relaxed) % cpus.len()]
+    let first = rand::random_range(0..cpus.len());
+    cpus.into_iter().cycle().skip(first)
 }
 
 /// Brokers and the directory they live in.
@@ -137,8 +137,8 @@ impl Brokers {
         adapt(&mut spec);
         let mut cluster = Cluster::prepare(&spec).unwrap_or_else(|e| panic!("{e}"));
         if spec.cores_per_node == 1 && spec.cpus.is_empty() {
-            for node in cluster.nodes_mut() {
-                node.set_flag("--cores", format!("{0}-{0}", next_cpu()));
+            for (node, cpu) in cluster.nodes_mut().iter_mut().zip(cpus_in_turn()) {
+                node.set_flag("--cores", format!("{cpu}-{cpu}"));
             }
         }
         Self { cluster, dir }
@@ -377,17 +377,6 @@ pub fn sum_of(text: &str, name: &str) -> f64 {
         .sum();
     assert!(found, "no metric {name}");
     sum
-}
-
-/// Whether strace works here. A test that needs it is skipped otherwise, except in CI.
-pub fn has_strace() -> bool {
-    let traced = std::process::Command::new("strace").arg("true").output();
-    let works = traced.is_ok_and(|output| output.status.success());
-    if !works {
-        assert!(std::env::var_os("CI").is_none(), "CI needs strace");
-        eprintln!("SKIPPED: strace is missing or may not trace");
-    }
-    works
 }
 
 /// Runs the brokers under strace, which writes to `trace`.

@@ -52,21 +52,17 @@ pub fn did(program: &str, args: &[&str]) -> Result<(), String> {
 }
 
 impl SmallDisk {
-    pub fn mount(bytes: u64) -> Result<Self, String> {
-        Self::mount_made_by(&["mkfs.ext4", "-q", "-F", "-m", "0"], bytes)
-    }
-
-    fn mount_made_by(mkfs: &[&str], bytes: u64) -> Result<Self, String> {
+    fn mount(mkfs: &[&str], bytes: u64) -> Self {
         let dir = scratch();
         let image = dir.path().join("image");
         let at = dir.path().join("mounted");
-        std::fs::create_dir(&at).map_err(|error| error.to_string())?;
-        let file = std::fs::File::create(&image).map_err(|error| error.to_string())?;
-        file.set_len(bytes).map_err(|error| error.to_string())?;
+        std::fs::create_dir(&at).unwrap();
+        let file = std::fs::File::create(&image).unwrap();
+        file.set_len(bytes).unwrap();
         let path = |path: &Path| path.display().to_string();
-        did(mkfs[0], &[&mkfs[1..], &[&path(&image)]].concat())?;
-        did("mount", &["-o", "loop", &path(&image), &path(&at)])?;
-        Ok(Self { at, _dir: dir })
+        did(mkfs[0], &[&mkfs[1..], &[&path(&image)]].concat()).unwrap();
+        did("mount", &["-o", "loop", &path(&image), &path(&at)]).unwrap();
+        Self { at, _dir: dir }
     }
 
     /// Creates a file that takes all free space except about `leave` bytes, and returns its path.
@@ -122,36 +118,19 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Mounts a small disk. If the host cannot, reports the test as skipped, or fails in CI.
-pub fn small_disk(bytes: u64) -> Option<SmallDisk> {
-    or_skip(SmallDisk::mount(bytes))
+/// Mounts an ext4 without blocks that are reserved for root.
+pub fn small_disk(bytes: u64) -> SmallDisk {
+    small_ext4(bytes, &["-m", "0"])
 }
 
 /// Mounts an ext4 that `mkfs.ext4` has made with these further options.
-pub fn small_ext4(bytes: u64, options: &[&str]) -> Option<SmallDisk> {
-    let mkfs = [&["mkfs.ext4", "-q", "-F"], options].concat();
-    or_skip(SmallDisk::mount_made_by(&mkfs, bytes))
+pub fn small_ext4(bytes: u64, options: &[&str]) -> SmallDisk {
+    SmallDisk::mount(&[&["mkfs.ext4", "-q", "-F"], options].concat(), bytes)
 }
 
 /// Mounts the smallest XFS that can be made.
-pub fn small_xfs() -> Option<SmallDisk> {
-    or_skip(SmallDisk::mount_made_by(&["mkfs.xfs", "-q"], 300 << 20))
-}
-
-fn or_skip(mounted: Result<SmallDisk, String>) -> Option<SmallDisk> {
-    match mounted {
-        Ok(disk) => Some(disk),
-        Err(why)
-            if std::env::var("CI").as_deref() == Ok("true")
-                && !why.starts_with("mkfs.xfs: No such") =>
-        {
-            panic!("a small file system cannot be mounted: {why}")
-        }
-        Err(why) => {
-            eprintln!("SKIPPED: a small file system cannot be mounted: {why}");
-            None
-        }
-    }
+pub fn small_xfs() -> SmallDisk {
+    SmallDisk::mount(&["mkfs.xfs", "-q"], 300 << 20)
 }
 
 /// An adjustable wall clock (libfaketime) for the processes that are started with the variables from `env`.
@@ -161,21 +140,18 @@ pub struct WallClock {
 }
 
 impl WallClock {
-    pub fn or_skip() -> Option<Self> {
+    pub fn start() -> Self {
         let args = ["-m", "-f", "+0", "printenv", "LD_PRELOAD"];
         // Retry, because `faketime` fails if a killed process with the same pid has left its shared memory behind.
         let mut tries = (0..20).map_while(|_| Command::new("faketime").args(args).output().ok());
-        let Some(library) = tries.find(|it| it.status.success()) else {
-            assert!(std::env::var_os("CI").is_none(), "CI needs faketime");
-            eprintln!("SKIPPED: faketime is missing");
-            return None;
-        };
+        let library = tries.find(|it| it.status.success());
+        let library = library.expect("faketime runs");
         let clock = Self {
             library: String::from_utf8(library.stdout).unwrap(),
             dir: scratch(),
         };
         clock.set_offset(0);
-        Some(clock)
+        clock
     }
 
     pub fn env(&self) -> [(String, String); 4] {

@@ -9,8 +9,7 @@
 //! nowhere, and the sender is told nothing, as when a cable or a switch fails. It needs neither packet filters nor
 //! queueing modules of the kernel. Loss and delay are the business of `udp_relay`.
 //!
-//! Making namespaces takes privileges. [`Net::or_skip`] says on standard error why a test does not run; with
-//! `FELIX_NETNS=required` it fails instead.
+//! Making namespaces takes privileges, so a test that uses them declares `#[test_host::needs(netns)]`.
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -109,8 +108,12 @@ fn start_spawner_outside() {
 }
 
 impl Net {
-    /// Creates the namespaces and connects each host to the hub. The error says why this system does not allow that.
-    pub fn of(hosts: usize) -> Result<Self, String> {
+    /// Creates the namespaces and connects each host to the hub.
+    pub fn of(hosts: usize) -> Self {
+        Self::connect(hosts).unwrap_or_else(|why| panic!("{why}"))
+    }
+
+    fn connect(hosts: usize) -> Result<Self, String> {
         assert!(hosts < usize::from(HUB), "one octet numbers the hosts");
         start_spawner_outside();
         let net = Self {
@@ -145,20 +148,6 @@ impl Net {
             net.know_all(index)?;
         }
         Ok(net)
-    }
-
-    /// Like `of`, but without the privileges it reports the test as skipped and returns `None`.
-    pub fn or_skip(hosts: usize, test: &str) -> Option<Self> {
-        match Self::of(hosts) {
-            Ok(net) => Some(net),
-            Err(why) if std::env::var("FELIX_NETNS").as_deref() == Ok("required") => {
-                panic!("{test}: {why}")
-            }
-            Err(why) => {
-                eprintln!("SKIPPED {test}: {why}");
-                None
-            }
-        }
     }
 
     /// The address of a host, the same seen from everywhere.

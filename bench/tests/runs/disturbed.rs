@@ -32,7 +32,7 @@ fn start_cluster(dir: &Path, retention_bytes: Option<u64>) -> Cluster {
 fn in_shell(cluster: &Cluster, line: &str, json: &Path) -> Command {
     let brokers =
         [0, 1].map(|node| format!("localhost:{}", cluster.node(node).client_addr().port()));
-    let mut command = Command::new(env!("CARGO_BIN_EXE_felix-bench"));
+    let mut command = Command::new(crate::program());
     command
         .args(line.split_whitespace())
         .args([NAME, "--warmup", "0", "--json"])

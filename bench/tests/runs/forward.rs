@@ -39,7 +39,7 @@ fn a_forwarded_run_is_verified_and_reported() {
     assert!(compared.status.success(), "{}", text(&compared));
     assert!(text(&compared).contains("result.records_per_s"));
     let (_, closed) = std::io::pipe().unwrap();
-    let mut into_head = std::process::Command::new(env!("CARGO_BIN_EXE_felix-bench"));
+    let mut into_head = std::process::Command::new(crate::program());
     into_head.args(["compare", path, path]).stdout(closed);
     let cut_off = into_head.output().unwrap();
     assert!(cut_off.status.success(), "{}", text(&cut_off));
@@ -67,21 +67,12 @@ fn limits_sets_a_quic_hop_beside_bare_udp_and_the_cipher() {
     }
 }
 
+#[test_host::needs(userns)]
 #[test]
 fn the_mtu_bounds_the_packets_and_a_run_without_arguments_has_that_of_ethernet() {
     let output = bench(&[]);
     let said = text(&output);
     assert!(output.status.success(), "{said}");
-    if said.contains("cannot make a network namespace") {
-        assert_ne!(
-            std::env::var("FELIX_NETNS").as_deref(),
-            Ok("required"),
-            "{said}"
-        );
-        assert_eq!(bench(&["--mtu", "1500"]).status.code(), Some(1));
-        eprintln!("SKIPPED: this host allows no network namespace");
-        return;
-    }
     let sizes: Vec<u16> = said
         .split("packets of ")
         .skip(1)
@@ -96,7 +87,7 @@ fn the_mtu_bounds_the_packets_and_a_run_without_arguments_has_that_of_ethernet()
 fn write_broker_program(program: &std::path::Path, before: &str, flags: &str) {
     use std::os::unix::fs::PermissionsExt;
     let script = program.with_extension("sh");
-    let bench = env!("CARGO_BIN_EXE_felix-bench");
+    let bench = crate::program();
     let lines = format!("#!/bin/sh\n{before}\nshift\nexec '{bench}' broker \"$@\" {flags}\n");
     std::fs::write(&script, lines).unwrap();
     std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -337,7 +328,7 @@ fn tail_latency_at_a_fixed_rate_is_compared_with_raw_writes() {
 #[test]
 fn an_interrupted_run_deletes_its_data() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let mut tool = Command::new(env!("CARGO_BIN_EXE_felix-bench"))
+    let mut tool = Command::new(crate::program())
         .args(
             "forward --direct --rate 100 --rounds 1 --duration 2m --no-probe --data-dir".split(' '),
         )

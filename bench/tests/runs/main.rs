@@ -1,4 +1,7 @@
 //! End-to-end runs of `felix-bench`: the clusters it starts, its reports and its errors.
+//!
+//! A run fails if it gets no answer in the time that it measures, so these tests need a release build of the tool, which
+//! `FELIX_TEST_BENCH` names. `.ci/run runs` builds and runs them.
 
 mod cache;
 mod connections;
@@ -7,6 +10,7 @@ mod forward;
 mod group;
 mod replication;
 mod running_cluster;
+mod stall;
 mod subscribe;
 #[path = "../../../tests/support/udp_relay.rs"]
 pub mod udp_relay;
@@ -14,7 +18,6 @@ mod usage;
 
 use std::path::Path;
 use std::process::{Command, Output};
-use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -31,19 +34,12 @@ const SERVE_FLAGS: [&str; 7] = [
     "--quorum-timeout-ms=60000",
 ];
 
-/// Runs the tool, at most twice for each CPU at once: a run fails if it gets no answer in the time that it measures.
+fn program() -> String {
+    std::env::var("FELIX_TEST_BENCH").unwrap_or(env!("CARGO_BIN_EXE_felix-bench").into())
+}
+
 fn bench(args: &[&str]) -> Output {
-    static RUNS: Mutex<usize> = Mutex::new(0);
-    static ENDED: Condvar = Condvar::new();
-    let most = 2 * std::thread::available_parallelism().map_or(1, usize::from);
-    *ENDED
-        .wait_while(RUNS.lock().unwrap(), |runs| *runs >= most)
-        .unwrap() += 1;
-    let output = Command::new(env!("CARGO_BIN_EXE_felix-bench"))
-        .args(args)
-        .output();
-    *RUNS.lock().unwrap() -= 1;
-    ENDED.notify_one();
+    let output = Command::new(program()).args(args).output();
     output.expect("the binary starts")
 }
 

@@ -71,13 +71,10 @@ fn replicated_shards_that_are_left_alone_say_nothing_to_each_other() {
     }
 }
 
+#[test_host::needs(etcd)]
 #[test]
 #[ignore = "the tool needs a host that answers within 250 ms; run with --include-ignored"]
 fn failover_reports_the_pause_of_every_operation() {
-    if Command::new("etcd").arg("--version").output().is_err() {
-        assert_ne!(std::env::var("FELIX_ETCD").as_deref(), Ok("required"));
-        return eprintln!("SKIPPED: etcd is not on the path");
-    }
     let report = command_to_json("failover --kills 1 --rate 100");
     let operations = "cache_put cache_get counter_add conditional_put commit state_get group_poll_ack subscribe_latest";
     for name in operations.split(' ') {

@@ -13,7 +13,7 @@ use crate::{
 
 pub(crate) fn cluster_spec(dir: &Path, brokers: usize) -> ClusterSpec {
     let program = BrokerProgram {
-        path: env!("CARGO_BIN_EXE_felix-bench").into(),
+        path: crate::program().into(),
         args: vec!["broker".into()],
     };
     let mut spec = ClusterSpec::new(dir.join("cluster"), brokers, program);

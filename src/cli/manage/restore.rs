@@ -351,16 +351,6 @@ mod tests {
     use super::*;
 
     fn with_etcd(test: impl FnOnce(Settings)) {
-        let runs = |program| {
-            std::process::Command::new(program)
-                .arg("--help")
-                .output()
-                .is_ok()
-        };
-        if !runs("etcd") || !runs("etcdctl") {
-            assert_ne!(std::env::var("FELIX_ETCD").as_deref(), Ok("required"));
-            return eprintln!("SKIPPED: etcd or etcdctl is not on the path");
-        }
         let dir = tempfile::tempdir().unwrap();
         let etcd = LocalEtcd::start(dir.path(), &EtcdSpec::new(1)).unwrap();
         let url = format!("etcd://{}", etcd.endpoints());
@@ -390,6 +380,7 @@ mod tests {
         }
     }
 
+    #[test_host::needs(etcd)]
     #[test]
     fn a_restore_keeps_its_placement_and_is_published_only_for_the_disks_it_wrote_to() {
         with_etcd(|settings| {

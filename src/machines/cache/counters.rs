@@ -110,7 +110,7 @@ impl CounterIndex {
     }
 
     /// Stages an add. Fails if the sum, including the adds staged earlier, would overflow.
-    pub fn stage_add(&mut self, key: &Arc<str>, delta: i64) -> Result<StagedAdd, Overflow> {
+    pub(crate) fn stage_add(&mut self, key: &Arc<str>, delta: i64) -> Result<StagedAdd, Overflow> {
         let mut staged = self.staged_sum(key);
         staged.sum = staged.sum.checked_add(delta).ok_or(Overflow)?;
         let record = CounterRecord::Delta { key, delta }.encode();

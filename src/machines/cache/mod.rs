@@ -22,9 +22,13 @@
 //! from the log.
 
 mod compact;
+#[cfg(test)]
+mod compaction_tests;
 mod counters;
 mod cursors;
 mod index;
+#[cfg(test)]
+mod index_tests;
 mod key_map;
 mod letters;
 pub mod record;

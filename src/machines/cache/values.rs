@@ -347,7 +347,8 @@ impl CacheIndex {
     }
 
     /// The combined length of the eviction and expiry queues, stale entries included.
-    pub fn queue_places(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn queue_places(&self) -> usize {
         self.resident.len() + self.expiries.len()
     }
 
@@ -396,7 +397,7 @@ impl CacheIndex {
     }
 
     /// Stages a put. The time to live becomes an absolute expiry time here, once.
-    pub fn stage_put(
+    pub(crate) fn stage_put(
         &mut self,
         key: &Arc<str>,
         value: &[u8],
@@ -416,7 +417,7 @@ impl CacheIndex {
 
     /// Stages a delete. `None` if the key is missing or expired and has no write in flight, so that nothing need be
     /// written.
-    pub fn stage_delete(&mut self, key: &Arc<str>, now_ms: u64) -> Option<StagedWrite> {
+    pub(crate) fn stage_delete(&mut self, key: &Arc<str>, now_ms: u64) -> Option<StagedWrite> {
         if self.version(key, now_ms).is_none() && !self.staged.contains_key(key) {
             return None;
         }

@@ -13,6 +13,8 @@ mod large_answer;
 mod reclaim;
 mod stream;
 mod subscribe_frames;
+#[cfg(test)]
+mod tests;
 mod watch_resumes;
 mod widths;
 

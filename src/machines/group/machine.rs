@@ -344,7 +344,7 @@ impl Group {
     }
 
     /// Whether no write, read or poll of the group is pending.
-    pub fn is_still(&self) -> bool {
+    pub(crate) fn is_still(&self) -> bool {
         !self.is_awaited()
             && self.active.is_none()
             && self.cursor.writing.is_none()

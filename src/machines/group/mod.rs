@@ -33,6 +33,8 @@ mod due;
 pub mod entry;
 mod machine;
 pub mod members;
+#[cfg(test)]
+mod model_tests;
 pub mod names;
 pub mod notices;
 mod order;

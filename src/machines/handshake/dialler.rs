@@ -16,7 +16,7 @@ use crate::correlation::{AnswerShape, Family};
 use crate::outcome::PeerCode;
 
 /// The correlation id of our Hello. No other request is given this id.
-pub const HELLO_CORRELATION: CorrelationId = CorrelationId(0);
+pub(crate) const HELLO_CORRELATION: CorrelationId = CorrelationId(0);
 
 felix_uring_protocol::named_enum! {
     /// Why a connection ended, as the transport tells it.
@@ -138,7 +138,7 @@ impl DiallerHandshake {
         self.deadline
     }
 
-    pub fn on_hello_ok(&mut self, correlation: CorrelationId, node_id: &str) -> DiallerStep {
+    pub(crate) fn on_hello_ok(&mut self, correlation: CorrelationId, node_id: &str) -> DiallerStep {
         if correlation != HELLO_CORRELATION || self.deadline.take().is_none() {
             return DiallerStep::Wait;
         }

@@ -9,8 +9,11 @@
 
 mod dialler;
 mod listener;
+#[cfg(test)]
+mod tests;
 
-pub use dialler::{CloseCause, DiallerHandshake, DiallerStep, HELLO_CORRELATION, HandshakeFailure};
+pub(crate) use dialler::HELLO_CORRELATION;
+pub use dialler::{CloseCause, DiallerHandshake, DiallerStep, HandshakeFailure};
 pub use listener::{
     CloseReason, Incoming, ListenerAction, ListenerHandshake, PeerIdentity, StreamPlace,
 };

@@ -10,6 +10,8 @@
 mod heartbeat;
 mod link;
 mod streams;
+#[cfg(test)]
+mod tests;
 mod transfer;
 mod transitions;
 

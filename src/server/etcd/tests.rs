@@ -25,11 +25,6 @@ fn settings(endpoints: &str) -> Settings {
 }
 
 fn with_etcd(test: impl FnOnce(&str, BlockingClient)) {
-    let is_missing = |program| Command::new(program).arg("--help").output().is_err();
-    if is_missing("etcd") || is_missing("etcdctl") {
-        assert_ne!(std::env::var("FELIX_ETCD").as_deref(), Ok("required"));
-        return eprintln!("SKIPPED: etcd or etcdctl is not on the path");
-    }
     let dir = tempfile::tempdir().unwrap();
     let etcd = LocalEtcd::start(dir.path(), &EtcdSpec::new(1)).unwrap();
     test(
@@ -57,6 +52,7 @@ fn puts(keys: std::ops::Range<usize>, read_at: u64, generation: u64) -> Request 
     }
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn one_conflict_among_100_writes_fails_only_that_write() {
     with_etcd(|_, client| {
@@ -79,6 +75,7 @@ fn one_conflict_among_100_writes_fails_only_that_write() {
     });
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn refusals_are_told_apart() {
     with_etcd(|_, client| {
@@ -106,6 +103,7 @@ fn refusals_are_told_apart() {
     });
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_silent_endpoint_is_passed_over_and_all_pages_are_read() {
     with_etcd(|endpoint, _| {
@@ -123,6 +121,7 @@ fn a_silent_endpoint_is_passed_over_and_all_pages_are_read() {
     });
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_watch_tells_changes_progress_and_compaction() {
     with_etcd(|endpoint, client| {

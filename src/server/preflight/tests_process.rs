@@ -142,12 +142,9 @@ fn a_real_limit_of_64_kib_is_refused_by_check_and_executor() {
     assert!(cause(&check).contains("512 KiB"));
 }
 
+#[test_host::needs(two_cpus)]
 #[test]
 fn a_real_limit_for_half_the_executors_is_refused() {
-    if std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() < 2) {
-        eprintln!("SKIPPED: needs two CPUs");
-        return;
-    }
     let check = check_in_child("half-memlock", "locked-memory");
     assert!(cause(&check).contains("enough for 1 of 2"), "{check}");
 }

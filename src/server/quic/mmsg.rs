@@ -115,13 +115,12 @@ mod tests {
 
     use super::*;
 
+    #[test_host::needs(ipv6)]
     #[test]
     fn each_datagram_keeps_its_mark_and_source_address() {
         let mapped = ("::ffff:127.0.0.1", "::ffff:127.0.0.2");
         for (host, source) in [("127.0.0.1", "127.0.0.2"), ("::1", "::1"), mapped] {
-            let Ok(socket) = UdpSocket::bind((host, 0)) else {
-                return eprintln!("SKIPPED: this host has no {host}");
-            };
+            let socket = UdpSocket::bind((host, 0)).expect(host);
             let state = UdpSocketState::new((&socket).into()).unwrap();
             socket.set_nonblocking(false).unwrap();
             socket

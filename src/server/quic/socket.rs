@@ -362,10 +362,7 @@ mod tests {
     #[test]
     fn datagrams_reach_the_core_they_name_whoever_sends_them() {
         let sockets = bind_reuseport(LOOPBACK, 4).expect("bind");
-        if attach_steering(&sockets[0], 4).is_err() {
-            eprintln!("SKIPPED: this kernel does not let us attach a filter");
-            return;
-        }
+        attach_steering(&sockets[0], 4).expect("a filter");
         let addr = sockets[0].local_addr().expect("addr");
         for socket in &sockets {
             socket

@@ -286,7 +286,6 @@ impl Core {
         if let Some(choices) = &mut env.shared_commits {
             settings::draw_shared_commits(&mut settings, &mut limits, choices);
         }
-        #[cfg(test)]
         crate::short_way::apply(&mut limits);
         if env.tenancy.has_narrow_windows {
             limits.first_window_bytes = 100;

@@ -201,13 +201,11 @@ impl Cluster {
     }
 
     /// The first core of a broker.
-    #[cfg(test)]
     pub(super) fn event_loop(&mut self, node: usize) -> &mut EventLoop<ProfileHost> {
         &mut self.brokers[node].cores[0].event_loop
     }
 
     /// Takes steps until `time` has passed.
-    #[cfg(test)]
     pub(super) fn pass(&mut self, time: std::time::Duration, turn: Turn) {
         for _ in 0..time.as_micros() as u64 / STEP_US {
             self.step(Input::Both, turn);
@@ -215,7 +213,6 @@ impl Cluster {
     }
 
     /// Adds up a number of all cores.
-    #[cfg(test)]
     pub(super) fn sum(&self, of_core: impl Fn(&EventLoop<ProfileHost>) -> u64) -> u64 {
         let cores = self.brokers.iter().flat_map(|broker| &broker.cores);
         cores.map(|core| of_core(&core.event_loop)).sum()

@@ -50,7 +50,6 @@ fn commits_for_each_record(scene: &Scene) -> f64 {
     (commits(&cluster) - before) as f64 / (STEPS * RECORDS_PER_STEP) as f64
 }
 
-#[test]
 fn many_cores_do_not_multiply_the_commits() {
     let unshared = commits_for_each_record(&Scene {
         shares_commits: false,
@@ -73,7 +72,6 @@ fn acknowledgements(scene: &Scene) -> Vec<u64> {
     (0..30).map(step).collect()
 }
 
-#[test]
 fn only_the_writes_of_many_clients_wait_for_each_other() {
     for (connections, cores, may_wait) in [
         (1, 16, false),
@@ -95,7 +93,6 @@ fn only_the_writes_of_many_clients_wait_for_each_other() {
     }
 }
 
-#[test]
 fn commits_stop_waiting_once_the_many_clients_are_quiet() {
     let scene = Scene {
         cores: 2,
@@ -114,7 +111,6 @@ fn commits_stop_waiting_once_the_many_clients_are_quiet() {
     assert_eq!(waiting(&cluster), 0);
 }
 
-#[test]
 fn the_clients_of_a_turn_share_runs_and_the_append_to_a_hot_shard() {
     let scene = Scene {
         shards: 1,
@@ -138,4 +134,11 @@ fn the_clients_of_a_turn_share_runs_and_the_append_to_a_hot_shard() {
         "one on each stream for small requests"
     );
     assert_eq!(joined - joined_before, 99);
+}
+
+crate::suite::tests! {
+    many_cores_do_not_multiply_the_commits,
+    only_the_writes_of_many_clients_wait_for_each_other,
+    commits_stop_waiting_once_the_many_clients_are_quiet,
+    the_clients_of_a_turn_share_runs_and_the_append_to_a_hot_shard,
 }

@@ -49,7 +49,6 @@ pub(super) struct ProfileDisk {
     segment_bytes: u64,
     queue_depth: usize,
     /// How often the core has consulted the machine, which it does for every log that it visits.
-    #[cfg(test)]
     pub lookups: Cell<usize>,
 }
 
@@ -83,13 +82,11 @@ impl ProfileDisk {
             segments: Cell::new(0),
             segment_bytes: defaults.segment_bytes,
             queue_depth: defaults.queue_depth as usize,
-            #[cfg(test)]
             lookups: Cell::new(0),
         }
     }
 
     fn machine(&self) -> RefMut<'_, CommitMachine> {
-        #[cfg(test)]
         self.lookups.set(self.lookups.get() + 1);
         self.machine.borrow_mut()
     }

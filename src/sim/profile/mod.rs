@@ -9,14 +9,12 @@
 mod caches;
 mod clients;
 mod cluster;
-#[cfg(test)]
 mod counts;
 mod disk;
 mod host;
 mod members;
-#[cfg(test)]
 mod reservation_tests;
-#[cfg(test)]
+mod scene_tests;
 mod sweep_tests;
 mod workers;
 
@@ -24,9 +22,18 @@ use std::hint::black_box;
 
 use felix_uring_engine::event_loop::EventLoop;
 
+use crate::suite::Test;
 use clients::Clients;
 use cluster::Cluster;
 use host::ProfileHost;
+
+pub(crate) const TESTS: &[&[Test]] = &[
+    counts::TESTS,
+    reservation_tests::TESTS,
+    scene_tests::TESTS,
+    sweep_tests::TESTS,
+    workers::tests::TESTS,
+];
 
 /// The most steps that the brokers may take to open their shards, or to end a round.
 const MAX_STEPS: usize = 100_000;
@@ -305,33 +312,4 @@ fn finish_round(cluster: &mut Cluster, clients: &mut Clients, turn: Turn) {
         cluster.step(Input::Both, turn);
     }
     panic!("a round does not end: {clients:?}");
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_scene_gets_all_its_records_acknowledged() {
-        for (name, scene) in SCENES {
-            let small = Scene {
-                shards: scene.shards.min(8),
-                in_flight: if scene.work == Work::Replay {
-                    2
-                } else {
-                    scene.in_flight
-                },
-                warm_up_rounds: 3,
-                rounds: 2,
-                ..scene
-            };
-            let of_round = match small.work {
-                Work::Group { .. } => small.shards as usize * workers::POLL_RECORDS,
-                Work::BatchingGroup => small.shards as usize * workers::BATCH_RECORDS,
-                Work::Replay => REPLAYED_ROUNDS * small.connections * small.in_flight,
-                Work::Publishes | Work::Gets | Work::Puts => small.connections * small.in_flight,
-            };
-            assert_eq!(run(&small), (small.rounds * of_round) as u64, "{name}");
-        }
-    }
 }

@@ -72,7 +72,6 @@ impl Rig {
     }
 }
 
-#[test]
 fn a_reservation_counts_until_its_frame_or_its_stream_ends() {
     let mut rig = Rig::new(UNBOUNDED, UNBOUNDED);
     let end = rig.connect();
@@ -88,7 +87,6 @@ fn a_reservation_counts_until_its_frame_or_its_stream_ends() {
     assert_eq!(rig.counted_bytes(), 0);
 }
 
-#[test]
 fn a_stream_that_stalls_loses_its_reservation() {
     let mut rig = Rig::new(UNBOUNDED, UNBOUNDED);
     let end = rig.connect();
@@ -98,7 +96,6 @@ fn a_stream_that_stalls_loses_its_reservation() {
     assert_eq!(rig.counted_bytes(), 10);
 }
 
-#[test]
 fn reservations_give_way_at_the_bound_of_the_core() {
     let mut rig = Rig::new(250_000, UNBOUNDED);
     for _ in 0..3 {
@@ -113,7 +110,6 @@ fn reservations_give_way_at_the_bound_of_the_core() {
     assert_eq!(rig.counted_bytes(), 140_030);
 }
 
-#[test]
 fn reservations_give_way_at_the_bound_of_their_connection() {
     let mut rig = Rig::new(UNBOUNDED, 250_000);
     let other = rig.connect();
@@ -126,4 +122,11 @@ fn reservations_give_way_at_the_bound_of_their_connection() {
 
     rig.open(end, 3, 0, 70_000);
     assert_eq!(rig.counted_bytes(), rig.body_bytes() + 70_030);
+}
+
+crate::suite::tests! {
+    a_reservation_counts_until_its_frame_or_its_stream_ends,
+    a_stream_that_stalls_loses_its_reservation,
+    reservations_give_way_at_the_bound_of_the_core,
+    reservations_give_way_at_the_bound_of_their_connection,
 }

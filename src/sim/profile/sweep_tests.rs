@@ -49,7 +49,6 @@ fn turns_of_five_periods(shards: u32) -> Vec<SeenTurn> {
     TURNS.take()
 }
 
-#[test]
 fn the_work_of_a_turn_does_not_grow_with_the_shards() {
     let most = |turns: &[SeenTurn]| turns.iter().map(|turn| turn.lookups).max().unwrap();
     let few = turns_of_five_periods(128);
@@ -81,7 +80,6 @@ fn the_work_of_a_turn_does_not_grow_with_the_shards() {
     assert!(slices.windows(9).all(|run| run[8] - run[0] == PERIOD));
 }
 
-#[test]
 fn a_core_wakes_only_for_the_slices_before_the_last() {
     let turns = |shards| turns_of_five_periods(shards).len();
     let of_two_shards = turns(2);
@@ -89,7 +87,6 @@ fn a_core_wakes_only_for_the_slices_before_the_last() {
     assert_eq!(turns(130), of_two_shards + 5);
 }
 
-#[test]
 fn a_report_of_several_slices_counts_every_shard_once() {
     let mut cluster = idle_cluster(300);
     let cx = &cluster.event_loop(leader_of(0)).cx;
@@ -110,4 +107,10 @@ fn a_report_of_several_slices_counts_every_shard_once() {
         .expect("answered within a period");
     assert_eq!(lag[0].ends.len(), 150);
     assert_eq!(merge("", &lag)["totals"]["followers"], 300);
+}
+
+crate::suite::tests! {
+    the_work_of_a_turn_does_not_grow_with_the_shards,
+    a_core_wakes_only_for_the_slices_before_the_last,
+    a_report_of_several_slices_counts_every_shard_once,
 }

@@ -211,8 +211,7 @@ pub(super) fn run_batching(scene: &Scene) -> u64 {
     (scene.rounds * BATCH_RECORDS) as u64 * u64::from(scene.shards)
 }
 
-#[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::time::Duration;
 
     use felix_uring_engine::shared::lag::merge;
@@ -223,7 +222,6 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     /// Until the other leader knows the group, it counts nothing that retention takes from the group.
-    #[test]
     fn the_other_leaders_know_a_group_two_seconds_after_its_first_poll() {
         // Brokers also repeat their lists every five seconds, and the poll may come at any point of that period.
         for seconds_before in 1..=5 {
@@ -245,5 +243,9 @@ mod tests {
             let listed = merge("", &lag);
             assert_eq!(listed["groups"][0]["group"], "workers", "{seconds_before}");
         }
+    }
+
+    crate::suite::tests! {
+        the_other_leaders_know_a_group_two_seconds_after_its_first_poll,
     }
 }

@@ -1,6 +1,7 @@
 //! *Scenarios*: scripted simulator runs, for situations that random runs reach too rarely. They use the same invariant
-//! checkers, and a seed varies only timing and limits. Each also runs as a unit test with the same name.
+//! checkers, and a seed varies only timing and limits. Each also runs as a test with the same name.
 
+use super::suite::Test;
 use super::world::World;
 
 pub(super) struct Scenario {
@@ -10,7 +11,7 @@ pub(super) struct Scenario {
     pub script: fn(&mut World),
 }
 
-/// Declares scenarios as `name: setup`, where `setup` describes the simulated cluster, and adds a unit test for each.
+/// Declares scenarios as `name: setup`, where `setup` describes the simulated cluster.
 /// The script is the function `name`, unless a closure follows `=>`.
 macro_rules! scenarios {
     (@script $name:ident) => { $name };
@@ -21,15 +22,6 @@ macro_rules! scenarios {
             world: |seed, is_shown| $setup.world(seed, is_shown),
             script: scenarios!(@script $name $($script)?),
         }),*];
-
-        #[cfg(test)]
-        mod tests {
-            $(#[test]
-            fn $name() {
-                let report = crate::run_scenario(stringify!($name), 0, false);
-                assert_eq!(report.expect("it is listed").failure, None);
-            })*
-        }
     };
 }
 
@@ -57,6 +49,8 @@ mod traffic;
 mod trims;
 
 pub(super) use script::{RunTamper, Tamper, Wiretap};
+
+pub(super) const TESTS: &[&[Test]] = &[overload::matrix::TESTS, replication::TESTS];
 
 pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
     replication::ALL

@@ -313,9 +313,8 @@ fn a_quiet_shard_passes_a_flooded_one(world: &mut World) {
     );
 }
 
-/// Twice and five times the capacity, direct and forwarded, `leader` and `quorum`. `--nocapture` shows the figures.
-#[cfg(test)]
-mod matrix {
+/// Twice and five times the capacity, direct and forwarded, `leader` and `quorum`. `--no-capture` shows the figures.
+pub(super) mod matrix {
     use super::*;
 
     /// A leader's core then does about as many records as a disk of `DISK_RATE`.
@@ -398,13 +397,16 @@ mod matrix {
         }
     }
 
-    #[test]
     fn an_overloaded_disk_only_slows_down() {
         run_cells(Bottleneck::Disk);
     }
 
-    #[test]
     fn an_overloaded_cpu_only_slows_down() {
         run_cells(Bottleneck::Cpu);
+    }
+
+    crate::suite::tests! {
+        an_overloaded_disk_only_slows_down,
+        an_overloaded_cpu_only_slows_down,
     }
 }

@@ -464,7 +464,6 @@ fn the_newest_generation_is_on_a_short_log(w: &mut World) {
     );
 }
 
-#[test]
 fn promotion_by_generation_alone_is_noticed() {
     let seed = (0..200).find(|seed| crate::features::Feature::ShortLog.is_on(*seed));
     let report = crate::run_seed_with_unsafe_promotion(seed.unwrap(), false);
@@ -545,4 +544,8 @@ fn a_former_leader_returns_with_a_surplus_addition(w: &mut World) {
     w.boot(0);
     let is_truncated = w.within(10_000, |it| it.log(0, Counters).tail() == 1);
     assert!(is_truncated, "I71: an idle log keeps its surplus");
+}
+
+crate::suite::tests! {
+    promotion_by_generation_alone_is_noticed,
 }

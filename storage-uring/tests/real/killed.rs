@@ -419,9 +419,7 @@ fn a_killed_writer_loses_nothing_it_saw_acknowledged() {
 }
 
 fn power_cuts(kind: Kind, bytes: u64, sector: u32, rounds: u64) {
-    let Some(disk) = LoopFs::make(kind, bytes, sector) else {
-        return;
-    };
+    let disk = LoopFs::make(kind, bytes, sector);
     let mut book = Book::default();
     let data = disk.at.join("data");
     drop(storage_uring::recover(&data, 1).expect("makes the directory"));
@@ -452,6 +450,7 @@ fn power_cuts(kind: Kind, bytes: u64, sector: u32, rounds: u64) {
     );
 }
 
+#[test_host::needs(mounts)]
 #[test]
 fn power_cuts_of_ext4() {
     power_cuts(
@@ -462,6 +461,7 @@ fn power_cuts_of_ext4() {
     );
 }
 
+#[test_host::needs(mounts)]
 #[test]
 fn power_cuts_of_ext4_with_large_sectors() {
     power_cuts(
@@ -472,6 +472,7 @@ fn power_cuts_of_ext4_with_large_sectors() {
     );
 }
 
+#[test_host::needs(mounts, xfs)]
 #[test]
 fn power_cuts_of_xfs() {
     power_cuts(

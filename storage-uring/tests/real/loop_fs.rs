@@ -36,24 +36,11 @@ fn text(path: &Path) -> String {
 }
 
 impl LoopFs {
-    /// Creates and mounts a file system of `bytes` with sectors of `sector` bytes. If that fails, prints SKIPPED and
-    /// returns `None`; in CI it panics instead, unless a program is missing.
-    pub fn make(kind: Kind, bytes: u64, sector: u32) -> Option<Self> {
-        match Self::try_make(kind, bytes, sector) {
-            Ok(made) => Some(made),
-            Err(why)
-                if std::env::var("CI").as_deref() == Ok("true")
-                    && !why.contains("No such file") =>
-            {
-                panic!("a {kind:?} in a file cannot be mounted: {why}")
-            }
-            Err(why) => {
-                eprintln!(
-                    "SKIPPED: a {kind:?} in a file with {sector}-byte sectors cannot be mounted: {why}"
-                );
-                None
-            }
-        }
+    /// Creates and mounts a file system of `bytes` with sectors of `sector` bytes.
+    pub fn make(kind: Kind, bytes: u64, sector: u32) -> Self {
+        Self::try_make(kind, bytes, sector).unwrap_or_else(|why| {
+            panic!("a {kind:?} with {sector}-byte sectors cannot be mounted: {why}")
+        })
     }
 
     fn try_make(kind: Kind, bytes: u64, sector: u32) -> Result<Self, String> {

@@ -130,12 +130,11 @@ fn a_young_segment_is_regrouped_for_its_readers_and_then_costs_them_little() {
     assert_opens_whole(settings, ROUNDS);
 }
 
+#[test_host::needs(mounts)]
 #[test]
 fn a_power_cut_at_any_step_of_regrouping_loses_nothing() {
     const ROUNDS: u64 = 120;
-    let Some(disk) = LoopFs::make(Kind::Ext4, 32 << 20, 512) else {
-        return;
-    };
+    let disk = LoopFs::make(Kind::Ext4, 32 << 20, 512);
     let data = disk.at.join("data");
     on_core(config(&data), |storage| async move {
         rounds(&storage, ROUNDS, 0).await;

@@ -27,9 +27,7 @@ fn record(number: usize, size: usize) -> Vec<u8> {
 }
 
 fn sizes_come_back(kind: Kind, sector: u32) {
-    let Some(disk) = LoopFs::make(kind, 400 << 20, sector) else {
-        return;
-    };
+    let disk = LoopFs::make(kind, 400 << 20, sector);
     let mut settings = config(&disk.at.join("data"));
     settings.segment_bytes = 64 << 20;
     settings.max_queued_bytes = 64 << 20;
@@ -61,11 +59,13 @@ fn sizes_come_back(kind: Kind, sector: u32) {
     }
 }
 
+#[test_host::needs(mounts)]
 #[test]
 fn awkward_sizes_on_ext4_with_large_sectors() {
     sizes_come_back(Kind::Ext4, 4096);
 }
 
+#[test_host::needs(mounts, xfs)]
 #[test]
 fn awkward_sizes_on_xfs_with_large_sectors() {
     sizes_come_back(Kind::Xfs, 4096);
@@ -155,11 +155,10 @@ fn small_settings(dir: &Path) -> StorageConfig {
     }
 }
 
+#[test_host::needs(mounts)]
 #[test]
 fn a_small_disk_is_filled_and_drained_three_times() {
-    let Some(disk) = LoopFs::make(Kind::Ext4, 64 << 20, 512) else {
-        return;
-    };
+    let disk = LoopFs::make(Kind::Ext4, 64 << 20, 512);
     let settings = small_settings(&disk.at.join("data"));
     for round in 0..3 {
         let filled = on_core(settings.clone(), move |storage| async move {
@@ -195,13 +194,12 @@ fn a_small_disk_is_filled_and_drained_three_times() {
 
 /// Every segment of the full disk holds a few records of the untrimmed log `kept`, so no segment can simply be deleted.
 /// Only rewrites can free space, and they must write into the reserve.
+#[test_host::needs(mounts)]
 #[test]
 #[ignore = "long; run with --include-ignored"]
 fn a_full_disk_is_drained_though_every_segment_holds_something() {
     const KEPT_EVERY: u64 = 8;
-    let Some(disk) = LoopFs::make(Kind::Ext4, 64 << 20, 512) else {
-        return;
-    };
+    let disk = LoopFs::make(Kind::Ext4, 64 << 20, 512);
     let settings = small_settings(&disk.at.join("data"));
     on_core(settings, move |storage| async move {
         let log = storage.open_log(&name(0)).expect("opens");
@@ -255,12 +253,11 @@ fn take_last_block(dir: &Path) {
     }
 }
 
+#[test_host::needs(mounts)]
 #[test]
 fn a_trim_frees_space_on_a_disk_without_a_free_block() {
     for needs_rewrites in [false, true] {
-        let Some(disk) = LoopFs::make(Kind::Ext4, 32 << 20, 512) else {
-            return;
-        };
+        let disk = LoopFs::make(Kind::Ext4, 32 << 20, 512);
         let root = disk.at.clone();
         on_core(small_settings(&root.join("data")), async move |storage| {
             let [log, kept] = [0, 1].map(|shard| storage.open_log(&name(shard)).expect("opens"));
@@ -288,11 +285,10 @@ fn a_trim_frees_space_on_a_disk_without_a_free_block() {
     }
 }
 
+#[test_host::needs(mounts)]
 #[test]
 fn the_directory_of_a_former_core_is_swept_once_there_is_space_again() {
-    let Some(disk) = LoopFs::make(Kind::Ext4, 32 << 20, 512) else {
-        return;
-    };
+    let disk = LoopFs::make(Kind::Ext4, 32 << 20, 512);
     let (root, data) = (disk.at.clone(), disk.at.join("data"));
     let former = StorageConfig {
         core_index: 1,
@@ -333,11 +329,10 @@ fn the_directory_of_a_former_core_is_swept_once_there_is_space_again() {
     core.expect("starts").join().expect("runs");
 }
 
+#[test_host::needs(mounts)]
 #[test]
 fn indexes_are_written_once_there_is_space_again() {
-    let Some(disk) = LoopFs::make(Kind::Ext4, 32 << 20, 512) else {
-        return;
-    };
+    let disk = LoopFs::make(Kind::Ext4, 32 << 20, 512);
     let settings = StorageConfig {
         reserve_bytes: 0,
         ..small_settings(&disk.at.join("data"))
@@ -363,11 +358,10 @@ fn indexes_are_written_once_there_is_space_again() {
     });
 }
 
+#[test_host::needs(mounts)]
 #[test]
 fn writes_resume_when_another_file_frees_space() {
-    let Some(disk) = LoopFs::make(Kind::Ext4, 64 << 20, 512) else {
-        return;
-    };
+    let disk = LoopFs::make(Kind::Ext4, 64 << 20, 512);
     let filler = disk.fill(16 << 20);
     on_core(
         small_settings(&disk.at.join("data")),
@@ -386,11 +380,10 @@ fn writes_resume_when_another_file_frees_space() {
     );
 }
 
+#[test_host::needs(mounts)]
 #[test]
 fn a_read_only_file_system_is_named_and_nothing_is_changed() {
-    let Some(disk) = LoopFs::make(Kind::Ext4, 64 << 20, 512) else {
-        return;
-    };
+    let disk = LoopFs::make(Kind::Ext4, 64 << 20, 512);
     let data = disk.at.join("data");
     on_core(small_settings(&data), |storage| async move {
         let log = storage.open_log(&name(0)).expect("opens");
@@ -511,11 +504,10 @@ fn more_segments_than_descriptors_are_recovered_and_running_out_heals() {
     );
 }
 
+#[test_host::needs(mounts)]
 #[test]
 fn a_full_disk_takes_essential_records_for_as_long_as_old_ones_are_trimmed() {
-    let Some(disk) = LoopFs::make(Kind::Ext4, 64 << 20, 512) else {
-        return;
-    };
+    let disk = LoopFs::make(Kind::Ext4, 64 << 20, 512);
     let settings = StorageConfig {
         reserve_bytes: 8 << 20,
         ..small_settings(&disk.at.join("data"))

@@ -6,11 +6,10 @@ use super::{Backups, on_etcd, warns, with_streams};
 use crate::manage::Operator;
 use crate::support::brokers::Brokers;
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_restore_trusts_a_removed_key_only_when_told_to() {
-    let Some(brokers) = on_etcd() else {
-        return;
-    };
+    let brokers = on_etcd();
     let backups = Backups::of(&brokers);
     let operator = Operator::of(&brokers);
     backups.create("");
@@ -53,11 +52,11 @@ fn a_tenant_that_a_later_backup_lacks_comes_back_only_when_asked_for() {
     backups.run(&format!("{line} --restore-access"));
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn records_are_not_restored_to_a_new_tenant_that_lacks_a_saved_revocation() {
-    let (Some(lost), Some(replacement)) = (on_etcd(), on_etcd()) else {
-        return;
-    };
+    let lost = on_etcd();
+    let replacement = on_etcd();
     let mut backups = Backups::of(&lost);
     Operator::of(&lost).change("revoke tenant/t1 --sub thief");
     backups.create("");

@@ -11,13 +11,13 @@ use crate::support::brokers::{Brokers, FIRST};
 use crate::support::eventually;
 use crate::support::replica_set::client;
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_backups_of_a_replacement_cluster_neither_stand_in_nor_push_out() {
-    let on_file = || Some(with_streams(&["s0"]));
+    let on_file = || with_streams(&["s0"]);
     for start in [on_etcd as fn() -> _, on_file] {
-        let (Some(lost), Some(replacement)) = (start(), start()) else {
-            continue;
-        };
+        let lost = start();
+        let replacement = start();
         let mut backups = Backups::of(&lost);
         client(&lost, 0).await.1.must_publish("s0", "kept").await;
         let id = backups.create("");
@@ -33,9 +33,10 @@ async fn the_backups_of_a_replacement_cluster_neither_stand_in_nor_push_out() {
     }
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_name_comes_from_its_newest_backup_and_no_withdrawn_access_returns() {
-    let Some(brokers) = on_etcd() else { return };
+    let brokers = on_etcd();
     let (backups, operator) = (Backups::of(&brokers), Operator::of(&brokers));
     let first = backups.create("");
     operator.change("remove stream/t1/default/events --now");
@@ -65,11 +66,10 @@ async fn each_name_comes_from_its_newest_backup_and_no_withdrawn_access_returns(
     assert_eq!(payloads(&brokers, "s0").await, ["late"]);
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn default_retention_trims_no_restored_record_unannounced() {
-    let Some(target) = start(1, |it| it.extra_args.push("--retention-age-s=1".into())) else {
-        return;
-    };
+    let target = start(1, |it| it.extra_args.push("--retention-age-s=1".into()));
     let source = Brokers::start(1);
     let mut backups = Backups::of(&source);
     client(&source, 0).await.1.must_publish(FIRST, "old").await;
@@ -89,11 +89,10 @@ async fn default_retention_trims_no_restored_record_unannounced() {
     );
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_name_that_is_restored_before_all_brokers_have_joined_gets_its_replicas_later() {
-    let Some(mut target) = prepare(3, |it| (it.streams, it.replicas) = (Vec::new(), 1)) else {
-        return;
-    };
+    let mut target = prepare(3, |it| (it.streams, it.replicas) = (Vec::new(), 1));
     for prefix in ["node/node-2", "node/node-3", "shard/", "spec/"] {
         target.etcdctl(&format!("del --prefix /felix-uring/{prefix}"));
     }
@@ -153,11 +152,10 @@ fn a_closed_pipe_hides_no_fault() {
     assert_eq!(backups.states(), ["partial"]);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn no_backup_is_made_of_a_catalog_that_is_being_recovered() {
-    let Some(brokers) = prepare(1, |_| {}) else {
-        return;
-    };
+    let brokers = prepare(1, |_| {});
     let mut cluster = brokers.etcd().keys().unwrap()["cluster"].clone();
     cluster["state"] = json!("recovering");
     brokers.etcdctl(&format!("put /felix-uring/cluster {cluster}"));

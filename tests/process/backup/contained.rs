@@ -134,11 +134,10 @@ async fn a_shard_that_was_trimmed_past_the_time_limit_comes_back_empty() {
     assert_eq!(other["records"][0]["payload"], blob("early"));
 }
 
+#[test_host::needs(faketime)]
 #[test]
 fn a_wrong_clock_spoils_neither_this_backup_nor_later_ones() {
-    let Some(clock) = WallClock::or_skip() else {
-        return;
-    };
+    let clock = WallClock::start();
     let brokers = Brokers::start(1);
     let backups = Backups::of(&brokers);
     clock.set_offset(5 * 86_400);

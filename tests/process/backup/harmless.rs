@@ -15,11 +15,10 @@ use crate::support::client::{blob, call};
 use crate::support::faults::small_disk;
 use crate::support::replica_set::client;
 
+#[test_host::needs(mounts)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn neither_command_takes_the_disk_space_of_clients() {
-    let Some(disk) = small_disk(200 << 20) else {
-        return;
-    };
+    let disk = small_disk(200 << 20);
     let mut brokers = Brokers::prepare_with(1, |_| {});
     fs::remove_dir_all(brokers.cluster.node(0).data_dir()).unwrap();
     symlink(&disk.at, brokers.cluster.node(0).data_dir()).unwrap();
@@ -46,9 +45,10 @@ async fn neither_command_takes_the_disk_space_of_clients() {
     }
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_does_not_use_up_the_quota_of_a_live_tenant() {
-    let Some(brokers) = on_etcd() else { return };
+    let brokers = on_etcd();
     let (backups, (_client, mut s)) = (Backups::of(&brokers), client(&brokers, 0).await);
     Operator::of(&brokers).change("set tenant/t1 --stored-bytes 1500KB");
     s.must_publish("s0", vec![0; 1_000_000]).await;
@@ -66,16 +66,14 @@ async fn a_restore_does_not_use_up_the_quota_of_a_live_tenant() {
     backups.run("restore cache/t1/default/primary --as cache/t1/default/copy");
 }
 
+#[test_host::needs(root)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn root_writes_for_the_owner_of_the_directory() {
     let brokers = Brokers::start(1);
     let backups = Backups::of(&brokers);
     let owned = [backups.dir.path(), &backups.catalog_file];
-    if owned
-        .iter()
-        .any(|it| chown(it, Some(65_534), None).is_err())
-    {
-        return eprintln!("SKIPPED: needs root");
+    for path in owned {
+        chown(path, Some(65_534), None).unwrap();
     }
     client(&brokers, 0)
         .await
@@ -125,9 +123,10 @@ fn a_command_on_another_mount_is_respected() {
     assert_eq!(locks.read_dir().unwrap().count(), 2);
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_offset_or_version_is_given_out_twice() {
-    let Some(brokers) = on_etcd() else { return };
+    let brokers = on_etcd();
     let (backups, (_client, mut s)) = (Backups::of(&brokers), client(&brokers, 0).await);
     let put_if = |condition| json!({"type": "cache_put_if", "key": "k", "value": blob("v"), "condition": condition});
     let batch = json!({"type": "publish_idempotent", "producer_id": 7, "sequence": 0, "payloads": [blob("a")]});

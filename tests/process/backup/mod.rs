@@ -184,7 +184,7 @@ fn flip(path: &Path) {
 }
 
 /// One broker on etcd, with the stream `s0`.
-fn on_etcd() -> Option<Brokers> {
+fn on_etcd() -> Brokers {
     crate::etcd::harness::start(1, |_| {})
 }
 

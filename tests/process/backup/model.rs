@@ -280,13 +280,12 @@ impl Model {
     }
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_backup_that_is_listed_as_whole_restores_exactly() {
     let first = number("FELIX_BACKUP_SEED", 1);
     for seed in first..first + number("FELIX_BACKUP_SEEDS", 1) {
-        let Some(brokers) = start(1, |_| {}) else {
-            return;
-        };
+        let brokers = start(1, |_| {});
         eprintln!("FELIX_BACKUP_SEED={seed}");
         let mut model = Model {
             backups: Backups::of(&brokers),

@@ -99,11 +99,11 @@ async fn clusters_that_know_nothing_of_each_other_restore_one_backup_to_differen
     }
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_cluster_remembers_the_offsets_of_removed_names() {
-    let (Some(lost), Some(replacement)) = (on_etcd(), on_etcd()) else {
-        return;
-    };
+    let lost = on_etcd();
+    let replacement = on_etcd();
     let mut backups = Backups::of(&lost);
     let create = "create stream/t1/default/brief";
     Operator::of(&lost).change(create);
@@ -116,11 +116,10 @@ async fn a_restored_cluster_remembers_the_offsets_of_removed_names() {
     assert!(publish(&replacement, "brief").await > before);
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_restore_says_again_how_the_offsets_have_moved() {
-    let Some(brokers) = on_etcd() else {
-        return;
-    };
+    let brokers = on_etcd();
     let backups = Backups::of(&brokers);
     publish(&brokers, "s0").await;
     backups.create(" @s0");
@@ -156,12 +155,10 @@ async fn with_a_file_a_restore_begins_above_what_the_brokers_have_served() {
     assert!(last > 900_000_000_000_000);
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_replica_goes_on_above_its_deleted_records() {
-    for mut brokers in [Some(with_streams(&["s0"])), on_etcd()]
-        .into_iter()
-        .flatten()
-    {
+    for mut brokers in [with_streams(&["s0"]), on_etcd()] {
         let mut offset = publish(&brokers, "s0").await;
         let mut version = put(&brokers, "k").await;
         for _ in 0..2 {
@@ -228,17 +225,16 @@ async fn replicas_that_are_all_deleted_go_on_together_above_their_records() {
     );
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_restore_that_raises_the_replicas_to_three_means_quorum() {
-    let Some(on_etcd) = start(3, |spec| {
+    let on_etcd = start(3, |spec| {
         spec.streams = vec![
             replicated("one", 1, "leader"),
             replicated("three", 3, "leader"),
             replicated("rising", 3, "leader"),
         ];
-    }) else {
-        return;
-    };
+    });
     // As during a raise of its replicas, which stays unfinished because no majority of seven has joined.
     let key = "spec/stream/t1/default/rising";
     let mut rising = on_etcd.etcd().keys().unwrap()[key].clone();

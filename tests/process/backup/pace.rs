@@ -37,9 +37,10 @@ async fn retention_waits_for_a_backup_that_is_slower_than_the_publishers() {
     .await;
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn many_names_are_restored_with_few_changes_of_the_catalog() {
-    let Some(target) = on_etcd() else { return };
+    let target = on_etcd();
     let names = Vec::from_iter((0..156).map(|it| format!("n{it}")));
     let source = with_streams(&Vec::from_iter(names.iter().map(String::as_str)));
     let mut backups = Backups::of(&source);

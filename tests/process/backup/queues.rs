@@ -18,11 +18,10 @@ use crate::support::command::{felix, run};
 use crate::support::replica_set::client;
 use crate::support::{PATIENCE, within};
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_queue_keeps_its_settings_and_its_expired_jobs() {
-    let Some(brokers) = on_etcd() else {
-        return;
-    };
+    let brokers = on_etcd();
     let operator = Operator::of(&brokers);
     operator.change("create stream/t1/default/jobs --keep-for g --retention-age 1s");
     let client = Client::connect(&brokers, 0).await;

@@ -53,11 +53,10 @@ async fn assert_only_new_job_runs(stream: &mut Stream) {
     settle(stream, QUEUE, vec![of_group("group_ack", jobs[0].0)]).await;
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scattered_retries_outlast_their_leader_and_are_restored_and_replayed() {
-    let Some(mut brokers) = harness::start(3, |spec| spec.streams.truncate(1)) else {
-        return;
-    };
+    let mut brokers = harness::start(3, |spec| spec.streams.truncate(1));
     let operator = Operator::of(&brokers);
     operator.change(&format!("set {QUEUE_PATH} --group-retry-delays 1h"));
     let (_client, mut s) = client(&brokers, 0).await;

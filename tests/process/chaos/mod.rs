@@ -357,11 +357,11 @@ fn opening_faults() -> Vec<Fault> {
     names.split(',').map(named).collect()
 }
 
-fn run_on_etcd() -> Option<()> {
+fn run_on_etcd() {
     let nodes = number("FELIX_CHAOS_BROKERS", 4) as usize;
-    let net = &Net::or_skip(nodes + MEMBERS, "chaos")?;
-    let host = |_| Some((small_disk((512 + seconds()) << 20)?, WallClock::or_skip()?));
-    let hosts = &(0..nodes).map(host).collect::<Option<Vec<_>>>()?;
+    let net = &Net::of(nodes + MEMBERS);
+    let host = |_| (small_disk((512 + seconds()) << 20), WallClock::start());
+    let hosts = &Vec::from_iter((0..nodes).map(host));
     let capacity = hosts[0].0.free();
     net.run(|| {
         let mut brokers = prepare(nodes, |spec| {
@@ -380,7 +380,7 @@ fn run_on_etcd() -> Option<()> {
             // Only a read from the disk meets a damaged record.
             spec.extra_args.push("--recent-bytes=0".into());
             spec.extra_args.push("--retention-grace-s=0".into());
-        })?;
+        });
         for (node, (disk, clock)) in brokers.cluster.nodes_mut().iter_mut().zip(hosts) {
             std::fs::remove_dir_all(node.data_dir()).unwrap();
             std::os::unix::fs::symlink(&disk.at, node.data_dir()).unwrap();
@@ -412,22 +412,21 @@ fn run_on_etcd() -> Option<()> {
         println!("{} acknowledged puts were read back", keys.len());
         chaos.check_healthy();
         chaos.finish();
-        Some(())
     })
 }
 
+#[test_host::needs(etcd, faketime, mounts, netns)]
 #[test]
 #[ignore = "long; run with --include-ignored"]
 fn without_an_operator_nothing_acknowledged_is_lost() {
     run_on_etcd();
 }
 
+#[test_host::needs(netns)]
 #[test]
 #[ignore = "long; run with --include-ignored"]
 fn with_a_catalog_file_nothing_acknowledged_is_lost() {
-    let Some(net) = &Net::or_skip(3, "chaos") else {
-        return;
-    };
+    let net = &Net::of(3);
     net.run(|| {
         let brokers = Brokers::start_in(net, 3, |spec| {
             default_timeouts(spec);

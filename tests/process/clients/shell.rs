@@ -148,11 +148,10 @@ fn a_shard_that_retention_has_emptied_can_be_read_from_a_later_time() {
     assert_eq!(succeeds(&brokers, "consume @one --from 0s", ""), "");
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_stream_that_is_created_again_has_lost_nothing_but_refuses_an_old_offset() {
-    let Some(brokers) = harness::start(1, |_| {}) else {
-        return;
-    };
+    let brokers = harness::start(1, |_| {});
     let operator = Operator::of(&brokers);
     operator.change("create stream/t1/default/again");
     succeeds(&brokers, "publish @again", "old\nold\n");

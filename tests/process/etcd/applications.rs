@@ -69,16 +69,15 @@ async fn read_stream(way: &Way) -> Option<Vec<StreamRecord>> {
     }
 }
 
+#[test_host::needs(etcd)]
 #[test]
 #[ignore = "long; run with --include-ignored"]
 fn histories_hold_over_kills_moves_and_failovers() {
-    let Some(mut brokers) = start(NODES, |spec| {
+    let mut brokers = start(NODES, |spec| {
         default_timeouts(spec);
         spec.streams = vec![replicated(NAME, 3, "quorum").led_by(&[0])];
         spec.caches.clone_from(&spec.streams);
-    }) else {
-        return;
-    };
+    });
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let programs = Arc::new(Mutex::new(Applications::new(8000)));
     let ways: Arc<[Way]> = (0..NODES).map(|node| Way::to(&brokers, node)).collect();

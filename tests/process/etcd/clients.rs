@@ -72,14 +72,13 @@ async fn put_until_stored(client: &Client, token: &str, key: &str, value: &str) 
     within(PATIENCE, "a put", stored).await;
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_without_etcd_and_peers_sends_its_clients_away_until_the_peers_return() {
-    let Some(mut brokers) = start(3, |spec| {
+    let mut brokers = start(3, |spec| {
         with_cache(spec);
         watchful(spec);
-    }) else {
-        return;
-    };
+    });
     let (mut client, token) = (Client::connect(&brokers, 0).await, brokers.token());
     put_until_stored(&client, &token, "k", "").await;
     let (started, mut changes) = watch(&client, &token, None).await;
@@ -113,16 +112,15 @@ async fn a_broker_without_etcd_and_peers_sends_its_clients_away_until_the_peers_
     stream.publish_until_taken(NAME).await;
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_isolated_broker_serves_its_unreplicated_shards() {
-    let Some(mut brokers) = start(3, |spec| {
+    let mut brokers = start(3, |spec| {
         with_cache(spec);
         watchful(spec);
         spec.streams
             .push(replicated("alone", 1, "leader").led_by(&[0]));
-    }) else {
-        return;
-    };
+    });
     let (client, token) = (Client::connect(&brokers, 0).await, brokers.token());
     client.stream(&token).await.must_publish("alone", "a").await;
     brokers.etcd_mut().members[0].kill();
@@ -147,11 +145,10 @@ async fn an_isolated_broker_serves_its_unreplicated_shards() {
     assert_eq!(stream.must_publish("alone", "b").await, 1);
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_that_has_etcd_keeps_its_clients_without_peers() {
-    let Some(mut brokers) = start(3, fails_over) else {
-        return;
-    };
+    let mut brokers = start(3, fails_over);
     let client = Client::connect(&brokers, 0).await;
     client.stream(&brokers.token()).await;
     pause_peers(&mut brokers);
@@ -160,11 +157,10 @@ async fn a_broker_that_has_etcd_keeps_its_clients_without_peers() {
     client.stream(&brokers.token()).await;
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopping_broker_stays_to_tell_clients_that_its_shards_have_moved() {
-    let Some(mut brokers) = start(3, with_cache) else {
-        return;
-    };
+    let mut brokers = start(3, with_cache);
     let token = brokers.token();
     let entered = Client::connect(&brokers, 0).await;
     let routed = Client::connect(&brokers, 0).await;
@@ -196,11 +192,10 @@ async fn a_stopping_broker_stays_to_tell_clients_that_its_shards_have_moved() {
     eventually("the end", || brokers.log(0).contains("stopped in order"));
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_that_follows_a_move_past_a_compaction_is_told_that_it_lags() {
-    let Some(brokers) = start(3, with_cache) else {
-        return;
-    };
+    let brokers = start(3, with_cache);
     let (plain, token) = (Client::connect(&brokers, 1).await, brokers.token());
     put_until_stored(&plain, &token, "k", "").await;
     let shard = format!("cache/{TENANT}/{NAMESPACE}/{NAME}/0");

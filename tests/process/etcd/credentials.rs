@@ -21,11 +21,10 @@ fn restart_etcd(brokers: &mut Brokers) {
     brokers.etcd_mut().start_all().unwrap();
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn certificates_are_verified_read_again_and_named_when_expired() {
-    let Some(mut brokers) = prepare(1, |_| {}) else {
-        return;
-    };
+    let mut brokers = prepare(1, |_| {});
     let dir = brokers.cluster.dir().to_owned();
     let file = |name: &str| dir.join(name).display().to_string();
     let ca = DevCa::generate("etcd").unwrap();
@@ -75,11 +74,10 @@ fn certificates_are_verified_read_again_and_named_when_expired() {
     brokers.wait_following(0);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_password_is_read_again_and_a_lost_token_replaced() {
-    let Some(mut brokers) = prepare(1, |_| {}) else {
-        return;
-    };
+    let mut brokers = prepare(1, |_| {});
     for line in [
         "user add root:r",
         "user add felix:first-secret",
@@ -179,11 +177,10 @@ fn pass_frames(mut from: TcpStream, mut to: TcpStream) -> std::io::Result<()> {
     }
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_login_may_take_longer_than_a_request() {
-    let Some(mut brokers) = prepare(1, |_| {}) else {
-        return;
-    };
+    let mut brokers = prepare(1, |_| {});
     require_password(&mut brokers);
     brokers.etcdctl(GRANT);
     brokers.etcdctl("auth enable");
@@ -204,11 +201,10 @@ fn a_login_may_take_longer_than_a_request() {
     assert_eq!(ran.code(), 0, "{}", ran.text());
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn one_login_serves_all_members_and_outlasts_denied_requests() {
-    let Some(mut brokers) = prepare(1, |spec| spec.etcd = Some(EtcdSpec::new(3))) else {
-        return;
-    };
+    let mut brokers = prepare(1, |spec| spec.etcd = Some(EtcdSpec::new(3)));
     require_password(&mut brokers);
     brokers.etcdctl("auth enable");
     brokers.cluster.node_mut(0).start().unwrap();

@@ -16,12 +16,10 @@ fn log_command(line: &str, dir: &Path) -> i32 {
 }
 
 /// Kills all brokers, deletes the log of an in-sync replica, and checks that no restarted follower is promoted.
+#[test_host::needs(etcd)]
 #[test]
 fn a_deleted_log_is_no_longer_in_sync() {
-    let Some(mut brokers) = start(3, |spec| spec.extra_args.push("--catalog-lease-s=5".into()))
-    else {
-        return;
-    };
+    let mut brokers = start(3, |spec| spec.extra_args.push("--catalog-lease-s=5".into()));
     let load = Load::start(&brokers);
     brokers.cluster.kill();
     let before = brokers.shard("s0");
@@ -35,11 +33,10 @@ fn a_deleted_log_is_no_longer_in_sync() {
     load.verify(&mut brokers);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_former_leader_on_an_empty_directory_is_caught_up_only_once_it_is_refilled() {
-    let Some(mut brokers) = start(3, |_| {}) else {
-        return;
-    };
+    let mut brokers = start(3, |_| {});
     let load = Load::start(&brokers);
     let node = brokers.shard("s0").leader;
     eventually("records", || brokers.durable_offset(node, "s0") > 0);
@@ -52,11 +49,10 @@ fn a_former_leader_on_an_empty_directory_is_caught_up_only_once_it_is_refilled()
     load.verify(&mut brokers);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn disowning_changes_the_storage_id_of_a_stopped_broker() {
-    let Some(mut brokers) = start(1, |_| {}) else {
-        return;
-    };
+    let mut brokers = start(1, |_| {});
     let dir = brokers.cluster.node(0).data_dir().to_owned();
     let before = brokers.catalog_status(0)["storage"].clone();
     assert_ne!(log_command("disown --yes", &dir), 0);
@@ -68,11 +64,10 @@ fn disowning_changes_the_storage_id_of_a_stopped_broker() {
     }
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_broker_says_that_it_waits_for_the_registration_of_its_former_directory() {
-    let Some(mut brokers) = start(1, |_| {}) else {
-        return;
-    };
+    let mut brokers = start(1, |_| {});
     let dir = brokers.cluster.node(0).data_dir().to_owned();
     brokers.kill(0);
     assert_eq!(log_command("disown --yes", &dir), 0);
@@ -80,11 +75,10 @@ fn a_broker_says_that_it_waits_for_the_registration_of_its_former_directory() {
     brokers.wait_log(0, "waiting for that registration to expire");
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_clone_of_a_running_broker_refuses_to_start() {
-    let Some(mut brokers) = start(1, |_| {}) else {
-        return;
-    };
+    let mut brokers = start(1, |_| {});
     let copy = brokers.file(0, "copy");
     brokers.cluster.stop().unwrap();
     assert_eq!(
@@ -116,11 +110,11 @@ fn a_clone_of_a_running_broker_refuses_to_start() {
     load.verify(&mut brokers);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_broker_refuses_the_catalog_of_another_cluster() {
-    let Some((mut ours, theirs)) = start(1, |_| {}).zip(prepare(1, |_| {})) else {
-        return;
-    };
+    let mut ours = start(1, |_| {});
+    let theirs = prepare(1, |_| {});
     ours.kill(0);
     let revision = theirs.revision();
     let ids = [&ours, &theirs].map(|it| it.etcd().keys().unwrap()["cluster"]["id"].clone());
@@ -138,11 +132,10 @@ fn a_broker_refuses_the_catalog_of_another_cluster() {
     assert_eq!(theirs.revision(), revision);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_directory_refuses_another_node_id_and_a_file_that_was_not_exported() {
-    let Some(mut brokers) = start(3, |_| {}) else {
-        return;
-    };
+    let mut brokers = start(3, |_| {});
     let file = brokers.cluster.catalog().to_owned();
     let dir = brokers.cluster.node(0).data_dir().to_owned();
     brokers.stop(0);

@@ -7,14 +7,13 @@ use super::load::Load;
 use crate::support::eventually;
 use crate::support::faults::WallClock;
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_killed_leader_is_replaced_before_its_registration_expires() {
-    let Some(mut brokers) = start(3, |spec| {
+    let mut brokers = start(3, |spec| {
         fails_over(spec);
         spec.extra_args.push("--catalog-lease-s=60".into())
-    }) else {
-        return;
-    };
+    });
     let load = Load::start(&brokers);
     let before = brokers.wait_replaceable("stream", "s0");
     let registration = format!("get /felix-uring/live/node-{}", before.leader + 1);
@@ -33,13 +32,12 @@ fn a_killed_leader_is_replaced_before_its_registration_expires() {
     load.verify(&mut brokers);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_broker_hands_over_before_it_stops() {
-    let Some(mut brokers) = start(3, |spec| {
+    let mut brokers = start(3, |spec| {
         spec.extra_args.push("--suspect-after-ms=60000".into())
-    }) else {
-        return;
-    };
+    });
     let load = Load::start(&brokers);
     assert!(brokers.stop(0).is_clean());
     assert_ne!(brokers.shard("s0").leader, 0);
@@ -50,14 +48,13 @@ fn a_broker_hands_over_before_it_stops() {
     load.verify(&mut brokers);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn failover_works_while_etcd_elects_a_leader() {
-    let Some(mut brokers) = start(3, |spec| {
+    let mut brokers = start(3, |spec| {
         fails_over(spec);
         spec.etcd = Some(EtcdSpec::new(3));
-    }) else {
-        return;
-    };
+    });
     let load = Load::start(&brokers);
     let leader = brokers.etcd_leader();
     // A false suspicion may just have given the first broker a shard.
@@ -70,12 +67,12 @@ fn failover_works_while_etcd_elects_a_leader() {
     load.verify(&mut brokers);
 }
 
+#[test_host::needs(etcd, faketime)]
 #[test]
 #[ignore = "long; run with --include-ignored"]
 fn a_clock_step_of_a_day_changes_no_lease_and_no_leader() {
-    let Some((mut brokers, clock)) = prepare(3, |_| {}).zip(WallClock::or_skip()) else {
-        return;
-    };
+    let mut brokers = prepare(3, |_| {});
+    let clock = WallClock::start();
     brokers
         .cluster
         .node_mut(0)

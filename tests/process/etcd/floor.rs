@@ -5,11 +5,10 @@ use serde_json::json;
 use super::harness::start;
 use crate::support::eventually;
 
+#[test_host::needs(etcd)]
 #[test]
 fn an_old_broker_keeps_a_new_one_out_only_while_it_runs() {
-    let Some(mut brokers) = start(1, |_| {}) else {
-        return;
-    };
+    let mut brokers = start(1, |_| {});
     eventually("the broker has registered", || {
         brokers.etcd().keys().unwrap().contains_key("node/node-1")
     });

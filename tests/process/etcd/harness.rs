@@ -1,5 +1,4 @@
-//! Starts and inspects test clusters whose catalog is in etcd. If `etcd` or `etcdctl` is not in `PATH`, the tests are
-//! skipped, or fail if `FELIX_ETCD=required`.
+//! Starts and inspects test clusters whose catalog is in etcd. A test that uses them declares `#[test_host::needs(etcd)]`.
 
 use std::process::Command;
 use std::time::Duration;
@@ -18,20 +17,6 @@ use crate::support::{PATIENCE, eventually};
 /// `quorum` streams of one shard. Node n leads stream n at first.
 pub const STREAMS: [&str; 5] = ["s0", "s1", "s2", "s3", "s4"];
 
-pub fn has_etcd() -> bool {
-    let is_missing = |program: &&str| Command::new(program).arg("--help").output().is_err();
-    let Some(missing) = ["etcd", "etcdctl"].into_iter().find(is_missing) else {
-        return true;
-    };
-    assert_ne!(
-        std::env::var("FELIX_ETCD").as_deref(),
-        Ok("required"),
-        "no {missing}"
-    );
-    eprintln!("SKIPPED: {missing} is not on the path");
-    false
-}
-
 /// Declares one stream per node, with up to three replicas.
 pub fn declare(spec: &mut ClusterSpec) {
     let replicas = spec.nodes.min(3) as u16;
@@ -40,32 +25,27 @@ pub fn declare(spec: &mut ClusterSpec) {
     spec.replicas = replicas;
 }
 
-/// Starts etcd, with one server unless `adapt` says otherwise, but no broker. `None` if etcd is not installed.
+/// Starts etcd, with one server unless `adapt` says otherwise, but no broker.
 ///
 /// The planner moves no leader that could stay, so that a test knows who leads.
-pub fn prepare(nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Option<Brokers> {
-    let brokers = prepare_with_default_limits(nodes, adapt)?;
+pub fn prepare(nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Brokers {
+    let brokers = prepare_with_default_limits(nodes, adapt);
     let ran = Operator::of(&brokers).run("set cluster --return-after 0s --yes");
     assert_eq!(ran.code(), 0, "{}", ran.text());
-    Some(brokers)
+    brokers
 }
 
 /// Like [`prepare`], but leaders spread and return.
-pub fn prepare_with_default_limits(
-    nodes: usize,
-    adapt: impl FnOnce(&mut ClusterSpec),
-) -> Option<Brokers> {
-    has_etcd().then(|| {
-        Brokers::prepare_with(nodes, |spec| {
-            declare(spec);
-            spec.etcd = Some(EtcdSpec::new(1));
-            adapt(spec);
-            // The default cost of a password's hash is seconds on a starved host.
-            let flags = spec.etcd.as_mut().map(|it| &mut it.extra_args);
-            flags
-                .expect("a cluster on etcd")
-                .push("--bcrypt-cost=4".into());
-        })
+pub fn prepare_with_default_limits(nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Brokers {
+    Brokers::prepare_with(nodes, |spec| {
+        declare(spec);
+        spec.etcd = Some(EtcdSpec::new(1));
+        adapt(spec);
+        // The default cost of a password's hash is seconds on a starved host.
+        let flags = spec.etcd.as_mut().map(|it| &mut it.extra_args);
+        flags
+            .expect("a cluster on etcd")
+            .push("--bcrypt-cost=4".into());
     })
 }
 
@@ -75,10 +55,10 @@ pub fn fails_over(spec: &mut ClusterSpec) {
     spec.extra_args.push("--suspect-after-ms=1000".into());
 }
 
-pub fn start(nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Option<Brokers> {
-    let mut brokers = prepare(nodes, adapt)?;
+pub fn start(nodes: usize, adapt: impl FnOnce(&mut ClusterSpec)) -> Brokers {
+    let mut brokers = prepare(nodes, adapt);
     brokers.start_all();
-    Some(brokers)
+    brokers
 }
 
 pub fn sleep_s(seconds: u64) {

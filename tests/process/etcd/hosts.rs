@@ -5,14 +5,13 @@ use felix_uring_server::local_cluster::EtcdSpec;
 use super::harness::{fails_over, start};
 use crate::support::eventually;
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_member_that_hangs_is_left_before_requests_time_out() {
-    let Some(mut brokers) = start(3, |spec| {
+    let mut brokers = start(3, |spec| {
         fails_over(spec);
         spec.etcd = Some(EtcdSpec::new(3));
-    }) else {
-        return;
-    };
+    });
     // All brokers use the first etcd server. Make it a Raft follower, so that its loss causes no election, whose length
     // is random.
     if brokers.etcd_leader() == 0 {

@@ -11,16 +11,15 @@ const SENT_FRAMES: &str = "felix_replication_frames_total";
 /// More than a follower saves by lagging for a moment.
 const SAVED_FRAMES: u64 = 50;
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_third_replica_gets_all_records_in_fewer_frames() {
-    let Some(brokers) = start(3, |spec| {
+    let brokers = start(3, |spec| {
         spec.streams = vec![replicated(STREAM, 3, "quorum").led_by(&[0])];
         spec.extra_args.push("--replica-linger-ms=100".into());
         // Nothing lingers for a minute after a starved follower has been replaced.
         spec.extra_args.push("--in-sync-patience-ms=60000".into());
-    }) else {
-        return;
-    };
+    });
     let (_client, mut stream) = client(&brokers, 0).await;
     let sent_frames = || brokers.metric(0, SENT_FRAMES) as u64;
     let before = sent_frames();

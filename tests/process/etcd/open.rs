@@ -11,10 +11,8 @@ use crate::support::command::{Ran, felix, run};
 use crate::support::netns::Net;
 
 /// Runs `test` with one stopped broker and its open etcd, on a host of a private network.
-fn on_network(name: &str, test: impl FnOnce(Brokers) + Send) {
-    let Some(net) = Net::or_skip(1, name) else {
-        return;
-    };
+fn on_network(test: impl FnOnce(Brokers) + Send) {
+    let net = Net::of(1);
     net.run(|| {
         let mut brokers = prepare(1, |spec| {
             spec.sites = net.sites();
@@ -22,7 +20,7 @@ fn on_network(name: &str, test: impl FnOnce(Brokers) + Send) {
                 sites: net.sites(),
                 ..EtcdSpec::new(1)
             });
-        })?;
+        });
         let token = brokers.file(0, "admin-token");
         std::fs::write(&token, "0123456789abcdef").unwrap();
         let node = brokers.cluster.node_mut(0);
@@ -30,7 +28,6 @@ fn on_network(name: &str, test: impl FnOnce(Brokers) + Send) {
         let variables = &mut node.command_mut().env;
         variables.retain(|(name, _)| name != "FELIX_TRUSTED_NETWORK");
         test(brokers);
-        Some(())
     });
 }
 
@@ -64,9 +61,10 @@ fn assert_refused(ran: &Ran, code: i32, cause: &str) {
     );
 }
 
+#[test_host::needs(etcd, netns)]
 #[test]
 fn an_etcd_without_credentials_needs_a_trusted_network() {
-    on_network("an etcd without credentials", |mut brokers| {
+    on_network(|mut brokers| {
         let cause = "no credentials are set";
         for line in [
             "init --yes",
@@ -89,9 +87,10 @@ fn an_etcd_without_credentials_needs_a_trusted_network() {
     });
 }
 
+#[test_host::needs(etcd, netns)]
 #[test]
 fn credentials_count_only_if_etcd_demands_them() {
-    on_network("credentials that etcd ignores", |mut brokers| {
+    on_network(|mut brokers| {
         brokers.etcdctl("user add root:secret");
         std::fs::write(brokers.cluster.dir().join("password"), "secret").unwrap();
         let password = brokers.cluster.dir().join("password");

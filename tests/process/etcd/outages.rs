@@ -17,11 +17,10 @@ fn start_etcd(brokers: &mut Brokers) {
     (0..3).for_each(|node| brokers.wait_following(node));
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_restarted_leader_takes_no_writes_until_etcd_returns() {
-    let Some(mut brokers) = start(3, |_| {}) else {
-        return;
-    };
+    let mut brokers = start(3, |_| {});
     let load = Load::start(&brokers);
     let before = brokers.leaderships();
     stop_etcd(&mut brokers);
@@ -35,11 +34,10 @@ fn a_restarted_leader_takes_no_writes_until_etcd_returns() {
     load.verify(&mut brokers);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_new_broker_waits_for_etcd_and_can_be_stopped_meanwhile() {
-    let Some(mut brokers) = prepare(1, |_| {}) else {
-        return;
-    };
+    let mut brokers = prepare(1, |_| {});
     brokers.etcd_mut().members[0].kill();
     brokers.cluster.node_mut(0).start().unwrap();
     brokers.wait_trouble(0, "does not answer");
@@ -50,15 +48,14 @@ fn a_new_broker_waits_for_etcd_and_can_be_stopped_meanwhile() {
     brokers.start_all();
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_broker_reloads_the_catalog_when_its_watch_was_compacted() {
     // etcd lists the catalog in pages. The stream `many` pushes the tested streams' shards onto the second page.
-    let Some(mut brokers) = start(3, |spec| {
+    let mut brokers = start(3, |spec| {
         spec.extra_args.push("--suspect-after-ms=3000".into());
         spec.streams.push(ShardedSpec::new("many", 1100));
-    }) else {
-        return;
-    };
+    });
     let load = Load::start(&brokers);
     brokers.cluster.node_mut(0).sigstop().unwrap();
     brokers.etcd_mut().members[0].kill();
@@ -78,13 +75,11 @@ fn a_broker_reloads_the_catalog_when_its_watch_was_compacted() {
     load.verify(&mut brokers);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_full_etcd_is_reported_and_stops_no_publish() {
     let quota = "--quota-backend-bytes=1048576".into();
-    let Some(mut brokers) = start(3, |spec| spec.etcd.as_mut().unwrap().extra_args.push(quota))
-    else {
-        return;
-    };
+    let mut brokers = start(3, |spec| spec.etcd.as_mut().unwrap().extra_args.push(quota));
     let load = Load::start(&brokers);
     let junk = "x".repeat(100_000);
     eventually("a full etcd", || {

@@ -12,10 +12,10 @@ const STREAM: &str = "behind";
 const BYTES_PER_S: u32 = 100_000;
 
 /// Node 0 leads, and has acknowledged offset 0, which needs six seconds at least to reach a follower.
-async fn with_backlog(shutdown_deadline: &str) -> Option<(Brokers, [UdpRelay; 2])> {
+async fn with_backlog(shutdown_deadline: &str) -> (Brokers, [UdpRelay; 2]) {
     let mut brokers = prepare(3, |spec| {
         spec.streams = vec![replicated(STREAM, 3, "leader")];
-    })?;
+    });
     let leader = brokers.cluster.node_mut(0);
     leader.set_flag("--shutdown-deadline-ms", shutdown_deadline);
     let relays = [1, 2].map(|node| {
@@ -39,14 +39,13 @@ async fn with_backlog(shutdown_deadline: &str) -> Option<(Brokers, [UdpRelay; 2]
     let (_client, mut stream) = client(&brokers, 0).await;
     let record = vec![b'.'; 6 * BYTES_PER_S as usize];
     assert_eq!(stream.must_publish(STREAM, record).await, 0);
-    Some((brokers, relays))
+    (brokers, relays)
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stop_hands_its_backlog_over() {
-    let Some((mut brokers, _relays)) = with_backlog("100s").await else {
-        return;
-    };
+    let (mut brokers, _relays) = with_backlog("100s").await;
     assert!(brokers.stop(0).is_clean(), "{}", brokers.log(0));
     let leader = brokers.shard(STREAM).leader;
     assert_ne!(leader, 0);
@@ -55,11 +54,10 @@ async fn a_stop_hands_its_backlog_over() {
     });
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stop_that_leaves_a_record_behind_names_it_and_fails() {
-    let Some((mut brokers, _relays)) = with_backlog("200ms").await else {
-        return;
-    };
+    let (mut brokers, _relays) = with_backlog("200ms").await;
     let status = brokers.stop(0).status.and_then(|status| status.code());
     let log = brokers.log(0);
     assert_eq!(status, Some(1), "{log}");
@@ -67,11 +65,10 @@ async fn a_stop_that_leaves_a_record_behind_names_it_and_fails() {
     assert!(!log.contains("stopped in order"), "{log}");
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_signal_blames_no_core_that_has_ended() {
-    let Some(mut brokers) = prepare(2, |_| {}) else {
-        return;
-    };
+    let mut brokers = prepare(2, |_| {});
     brokers.start_node(1);
     brokers.start_node(0);
     // The broker lingers for this client, so that the second signal arrives before its core ends.

@@ -5,16 +5,13 @@ use std::time::Instant;
 
 use felix_uring_server::local_cluster::{ChildProcess, ChildSpec};
 
-use super::harness::has_etcd;
 use crate::support::brokers::{BROKER, scratch, small};
 use crate::support::command::run;
 use crate::support::{PATIENCE, eventually};
 
+#[test_host::needs(etcd)]
 #[test]
 fn the_printed_failover_works_also_at_a_second_start() {
-    if !has_etcd() {
-        return;
-    }
     let dir = scratch();
     let mut args: Vec<_> = "cluster up --nodes 3 --catalog etcd --dir"
         .split(' ')

@@ -5,11 +5,10 @@ use felix_uring::auth::SigningKey;
 use super::{Operator, S0};
 use crate::etcd::harness::start;
 
+#[test_host::needs(etcd)]
 #[test]
 fn the_cluster_follows_a_file_and_loses_nothing_by_it() {
-    let Some(brokers) = start(3, |_| {}) else {
-        return;
-    };
+    let brokers = start(3, |_| {});
     let (operator, dir) = (Operator::of(&brokers), brokers.cluster.dir().join("git"));
     std::fs::create_dir(&dir).unwrap();
     std::fs::write(
@@ -98,11 +97,10 @@ fn the_cluster_follows_a_file_and_loses_nothing_by_it() {
     assert!(operator.json("list")["declared"].to_string().contains(S0));
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn what_a_file_leaves_out_protects_as_before_and_new_names_get_three_replicas() {
-    let Some(brokers) = start(3, |_| {}) else {
-        return;
-    };
+    let brokers = start(3, |_| {});
     let operator = Operator::of(&brokers);
     let dir = brokers.cluster.dir();
     let jwks = SigningKey::generate().unwrap().to_jwks("k1");

@@ -37,11 +37,10 @@ pub(super) fn publish(brokers: &Brokers, name: &str, bytes: usize, count: usize)
     });
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn status_finds_every_broker_in_etcd_and_shows_equal_catalogs_alike() {
-    let Some(mut brokers) = start(2, |_| {}) else {
-        return;
-    };
+    let mut brokers = start(2, |_| {});
     let url = brokers.etcd().url();
     let status = |catalog: &str| run(felix(&["status"]).env("FELIX_CATALOG", catalog), PATIENCE);
     let ran = status(&url);
@@ -74,12 +73,10 @@ fn status_says_how_to_reach_the_brokers_without_etcd() {
     );
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_shard_without_a_leader_fails_every_check() {
-    let Some(mut brokers) = start(2, |spec| spec.streams = vec![replicated("s0", 1, "leader")])
-    else {
-        return;
-    };
+    let mut brokers = start(2, |spec| spec.streams = vec![replicated("s0", 1, "leader")]);
     eventually("health", || verdicts(&brokers) == [true; 4]);
     brokers.stop(0);
     std::fs::remove_dir_all(brokers.cluster.node(0).data_dir()).unwrap();
@@ -99,19 +96,18 @@ fn a_shard_without_a_leader_fails_every_check() {
     eventually("health", || verdicts(&brokers) == [true; 4]);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_check_fails_for_ports_that_it_cannot_reach() {
     // The broker advertises ports that take packets and never answer.
     let client = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let admin = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let Some(brokers) = start(1, |spec| {
+    let brokers = start(1, |spec| {
         spec.extra_args.extend([
             format!("--client-advertise={}", client.local_addr().unwrap()),
             format!("--admin-advertise={}", admin.local_addr().unwrap()),
         ])
-    }) else {
-        return;
-    };
+    });
     let operator = Operator::of(&brokers);
     let asked = format!("--admin {}", brokers.cluster.node(0).admin_addr());
     operator.is_refused(
@@ -128,11 +124,10 @@ fn a_check_fails_for_ports_that_it_cannot_reach() {
     operator.json("status --check --skip-client-ports --skip-admin-ports");
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_wait_ends_if_the_given_authority_or_name_fits_no_broker() {
-    let Some(brokers) = start(1, |_| {}) else {
-        return;
-    };
+    let brokers = start(1, |_| {});
     let other = brokers.cluster.dir().join("other");
     let mut certs = felix(&["certs", "--node=node-1", "--dir"]);
     assert_eq!(run(certs.arg(&other), PATIENCE).code(), 0);
@@ -160,11 +155,10 @@ fn a_wait_ends_if_the_given_authority_or_name_fits_no_broker() {
     });
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_second_drain_names_its_danger_and_does_not_end() {
-    let Some(brokers) = start(3, |_| {}) else {
-        return;
-    };
+    let brokers = start(3, |_| {});
     let operator = Operator::of(&brokers);
     operator.change("drain node-1");
     operator.is_refused(
@@ -177,11 +171,10 @@ fn a_second_drain_names_its_danger_and_does_not_end() {
     operator.change("drain node-2");
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_move_that_the_planner_gives_up_fails_its_command() {
-    let Some(brokers) = start(4, |_| {}) else {
-        return;
-    };
+    let brokers = start(4, |_| {});
     publish(&brokers, "s0", 1 << 20, 8);
     let (operator, replicas) = (Operator::of(&brokers), brokers.shard("s0").replicas);
     operator.change("set cluster --move-bytes-per-second 100KB --move-timeout 2s");
@@ -202,11 +195,10 @@ fn a_move_that_the_planner_gives_up_fails_its_command() {
     );
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_wait_ends_only_when_every_broker_serves_the_change() {
-    let Some(brokers) = start(3, |_| {}) else {
-        return;
-    };
+    let brokers = start(3, |_| {});
     let operator = Operator::of(&brokers);
     let before = brokers.catalog_status(0)["streams"].as_u64().unwrap();
     for number in 0..4 {
@@ -219,11 +211,10 @@ fn a_wait_ends_only_when_every_broker_serves_the_change() {
     }
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn the_list_shows_keys_retention_and_sizes_and_lag_has_a_gauge() {
-    let Some(brokers) = start(1, |_| {}) else {
-        return;
-    };
+    let brokers = start(1, |_| {});
     let (operator, create) = (
         Operator::of(&brokers),
         "create stream/t1/default/a --retention-age 2h",

@@ -39,10 +39,10 @@ fn cut_power(brokers: &mut Brokers, damaged: &[usize], dead: usize) {
     }
 }
 
-fn start_filled() -> Option<Brokers> {
-    let brokers = start(3, |spec| spec.streams.truncate(1))?;
+fn start_filled() -> Brokers {
+    let brokers = start(3, |spec| spec.streams.truncate(1));
     fill(&brokers);
-    Some(brokers)
+    brokers
 }
 
 /// What is wrong with `s0`. The cluster's default stream and cache may close later, or not at all.
@@ -69,11 +69,10 @@ fn assert_served(brokers: &Brokers) {
     assert_eq!(read.len(), RECORDS);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_shard_that_awaits_a_dead_broker_counts_as_closed_until_that_returns() {
-    let Some(mut brokers) = start_filled() else {
-        return;
-    };
+    let mut brokers = start_filled();
     let in_sync = brokers.shard("s0").in_sync[0];
     cut_power(&mut brokers, &[0], in_sync);
     wait_closed(&brokers);
@@ -81,11 +80,10 @@ fn a_shard_that_awaits_a_dead_broker_counts_as_closed_until_that_returns() {
     assert_served(&brokers);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn promote_opens_a_shard_whose_running_replicas_are_all_in_doubt() {
-    let Some(mut brokers) = start_filled() else {
-        return;
-    };
+    let mut brokers = start_filled();
     let in_sync = brokers.shard("s0").in_sync[0];
     cut_power(&mut brokers, &[0, in_sync], 3 - in_sync);
     wait_closed(&brokers);

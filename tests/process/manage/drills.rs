@@ -47,11 +47,11 @@ fn recover(brokers: &mut Brokers) -> String {
     real
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn detached_copies_keep_a_stream_that_their_cluster_has_removed() {
-    let Some((mut original, mut drill)) = start(3, |_| {}).zip(prepare(3, |_| {})) else {
-        return;
-    };
+    let mut original = start(3, |_| {});
+    let mut drill = prepare(3, |_| {});
     publish(&original, "s0", "a");
     original.cluster.stop().unwrap();
     for (from, to) in original.cluster.nodes().iter().zip(drill.cluster.nodes()) {
@@ -118,11 +118,10 @@ fn a_copy_refuses_a_catalog_file_that_names_its_original_peers() {
     assert!(refused_start(node.command_mut()).contains("give every node a new address"));
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn disks_of_different_ages_are_recovered_as_predicted_and_promoted_at_once() {
-    let Some(mut brokers) = start(3, |_| {}) else {
-        return;
-    };
+    let mut brokers = start(3, |_| {});
     let operator = Operator::of(&brokers);
     let dirs = [0, 1, 2].map(|node| brokers.cluster.node(node).data_dir().to_owned());
     publish(&brokers, "s0", "a");

@@ -62,11 +62,10 @@ fn the_fixture_has_every_key_that_the_parser_knows() {
     );
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn applying_the_printed_file_changes_nothing() {
-    let Some(mut brokers) = prepare(2, |_| {}) else {
-        return;
-    };
+    let mut brokers = prepare(2, |_| {});
     let mut cluster = brokers.etcd().keys().unwrap()["cluster"].clone();
     cluster["name"] = "every-key".into();
     brokers.etcdctl(&format!("put /felix-uring/cluster {cluster}"));

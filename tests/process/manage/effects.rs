@@ -8,7 +8,7 @@ use felix_uring_server::local_cluster::{EtcdSpec, LocalEtcd};
 use serde_json::json;
 
 use super::{Operator, S0};
-use crate::etcd::harness::{has_etcd, start};
+use crate::etcd::harness::start;
 use crate::support::PATIENCE;
 use crate::support::brokers::Brokers;
 use crate::support::client::json_request;
@@ -75,11 +75,10 @@ fn as_client(brokers: &Brokers, line: &str) -> Command {
     command
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_confirmation_names_its_cluster() {
-    let Some(brokers) = start(1, |_| {}) else {
-        return;
-    };
+    let brokers = start(1, |_| {});
     fill(&brokers).await;
     let operator = Operator::of(&brokers);
     let by_catalog = format!("the cluster at {}", brokers.etcd().url());
@@ -103,13 +102,12 @@ async fn every_confirmation_names_its_cluster() {
     );
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deletion_is_judged_by_the_brokers_default_and_names_its_readers() {
-    let Some(brokers) = start(1, |spec| {
+    let brokers = start(1, |spec| {
         spec.extra_args.push("--retention-age-s=86400".into())
-    }) else {
-        return;
-    };
+    });
     let operator = Operator::of(&brokers);
     fill(&brokers).await;
     let raised = operator.json(&format!("set {S0} --retention-age 365d --yes"));
@@ -134,11 +132,10 @@ async fn a_deletion_is_judged_by_the_brokers_default_and_names_its_readers() {
     announces(&operator, "export", &["s0 are deleted"]);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_silent_file_weakens_nothing() {
-    let Some(brokers) = start(2, |_| {}) else {
-        return;
-    };
+    let brokers = start(2, |_| {});
     let operator = Operator::of(&brokers);
     operator.change("set tenant/t1 --suspended");
     operator.change(&apply(&brokers, &with_stream("")));
@@ -161,11 +158,10 @@ fn a_silent_file_weakens_nothing() {
     );
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_removed_key_comes_back_only_on_request() {
-    let Some(brokers) = start(1, |_| {}) else {
-        return;
-    };
+    let brokers = start(1, |_| {});
     let operator = Operator::of(&brokers);
     let file = format!("[[tenant]]\nid = 'shop'\n{KEY}");
     let is_refused = |text: &str| {
@@ -208,11 +204,11 @@ fn a_removed_key_comes_back_only_on_request() {
     );
 }
 
+#[test_host::needs(etcd, faketime)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_trim_goes_by_the_brokers_clock_and_names_its_readers() {
-    let (Some(clock), Some(brokers)) = (WallClock::or_skip(), start(1, |_| {})) else {
-        return;
-    };
+    let clock = WallClock::start();
+    let brokers = start(1, |_| {});
     fill(&brokers).await;
     clock.set_offset(8 * DAY_S);
     for (command, status, says) in [
@@ -232,11 +228,11 @@ async fn a_trim_goes_by_the_brokers_clock_and_names_its_readers() {
     }
 }
 
+#[test_host::needs(etcd, faketime)]
 #[test]
 fn revocations_and_removals_are_dated_by_the_brokers() {
-    let (Some(clock), Some(brokers)) = (WallClock::or_skip(), start(1, |_| {})) else {
-        return;
-    };
+    let clock = WallClock::start();
+    let brokers = start(1, |_| {});
     let operator = Operator::of(&brokers);
     let began_s = UNIX_EPOCH.elapsed().unwrap().as_secs() as i64;
     for (offset_s, line) in [
@@ -262,11 +258,9 @@ fn revocations_and_removals_are_dated_by_the_brokers() {
     }
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn an_outdated_copy_of_the_catalog_is_not_imported() {
-    if !has_etcd() {
-        return;
-    }
     let brokers = Brokers::start(1);
     let etcd = LocalEtcd::start(brokers.cluster.dir(), &EtcdSpec::new(1)).unwrap();
     let operator = Operator(etcd.url());

@@ -20,16 +20,15 @@ fn shards_by_core(brokers: &Brokers, node: usize) -> Vec<u64> {
         .collect()
 }
 
+#[test_host::needs(etcd)]
 #[test]
 #[ignore = "long; run with --include-ignored"]
 fn leaders_spread_and_return_and_a_rebalance_and_a_restart_fill_new_cores() {
-    let Some(mut brokers) = prepare_with_default_limits(3, |spec| {
+    let mut brokers = prepare_with_default_limits(3, |spec| {
         let led_by = |name, node| replicated(name, 3, "quorum").led_by(&[node]);
         spec.streams.push(led_by(STREAM, 0));
         spec.caches.push(led_by(CACHE, 1));
-    }) else {
-        return;
-    };
+    });
     brokers.start_all();
     let operator = Operator::of(&brokers);
     operator.change("set cluster --return-after 1s");

@@ -51,11 +51,10 @@ fn status(brokers: &Brokers, flags: &[&str]) -> Ran {
     run(felix(&["status"]).args(flags).args(admins), PATIENCE)
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_certificate_that_clients_refuse_fails_every_check() {
-    let Some(mut brokers) = prepare(3, |_| {}) else {
-        return;
-    };
+    let mut brokers = prepare(3, |_| {});
     certs(&brokers, "--node node-1 --node node-2 --name felix.example");
     brokers.start_all();
     let lacks_name = "the certificate of node-3: it is for [localhost, node-3, 127.0.0.1], and not for felix.example";
@@ -90,11 +89,10 @@ fn a_certificate_that_clients_refuse_fails_every_check() {
     assert_eq!(ran.stdout.matches("do not verify it").count(), 3, "{ran:?}");
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn check_tries_the_peer_certificate_of_a_new_broker() {
-    let Some(mut brokers) = prepare(2, |_| {}) else {
-        return;
-    };
+    let mut brokers = prepare(2, |_| {});
     brokers.start_node(0);
     certs(&brokers, "--node node-9");
     let own = brokers.cluster.dir().to_owned();
@@ -125,11 +123,10 @@ fn check_tries_the_peer_certificate_of_a_new_broker() {
     }
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn check_tries_the_addresses_and_the_catalog() {
-    let Some(mut brokers) = prepare(2, |_| {}) else {
-        return;
-    };
+    let mut brokers = prepare(2, |_| {});
     brokers.start_node(0);
     let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
     let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -177,11 +174,10 @@ fn check_tries_the_addresses_and_the_catalog() {
     );
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn two_brokers_at_one_client_address_fail_the_check() {
-    let Some(mut brokers) = prepare(2, |_| {}) else {
-        return;
-    };
+    let mut brokers = prepare(2, |_| {});
     let first = brokers.cluster.node(0).client_addr();
     let second = brokers.cluster.node_mut(1).command_mut();
     second
@@ -191,11 +187,10 @@ fn two_brokers_at_one_client_address_fail_the_check() {
     Operator::of(&brokers).is_refused("status --check", 1, "node-1 and node-2 both tell clients");
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn versions_cores_and_shards_are_shown_and_the_number_of_shards_is_fixed() {
-    let Some(mut brokers) = start(1, |spec| spec.cores_per_node = 2) else {
-        return;
-    };
+    let mut brokers = start(1, |spec| spec.cores_per_node = 2);
     let operator = Operator::of(&brokers);
     let name = "stream/t1/default/wide";
     operator.change(&format!("create {name} --shards 4"));

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use felix_uring_server::local_cluster::{EtcdSpec, LocalEtcd};
 
 use super::{Operator, S0};
-use crate::etcd::harness::{declare, fails_over, has_etcd, sleep_s, start};
+use crate::etcd::harness::{declare, fails_over, sleep_s, start};
 use crate::etcd::load::Load;
 use crate::support::brokers::{BROKER, Brokers, default_timeouts};
 use crate::support::eventually;
@@ -31,12 +31,10 @@ fn once_settled(operator: &Operator, line: &str) -> String {
     printed
 }
 
+#[test_host::needs(etcd)]
 #[test]
 #[ignore = "long; run with --include-ignored"]
 fn an_import_is_half_done_then_finished_and_exported() {
-    if !has_etcd() {
-        return;
-    }
     let mut brokers = Brokers::start_with(3, |spec| {
         declare(spec);
         default_timeouts(spec);
@@ -90,14 +88,13 @@ fn an_import_is_half_done_then_finished_and_exported() {
     load.verify(&mut brokers);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn an_export_is_refused_while_a_replica_lags() {
-    let Some(mut brokers) = start(3, |spec| {
+    let mut brokers = start(3, |spec| {
         spec.extra_args
             .extend(["--catalog-lease-s=60", "--suspect-after-ms=60000"].map(String::from))
-    }) else {
-        return;
-    };
+    });
     let (operator, load) = (Operator::of(&brokers), Load::start(&brokers));
     brokers.kill(2);
     sleep_s(4);
@@ -106,11 +103,10 @@ fn an_export_is_refused_while_a_replica_lags() {
     drop(load);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn an_export_is_undone() {
-    let Some(mut brokers) = start(3, fails_over) else {
-        return;
-    };
+    let mut brokers = start(3, fails_over);
     let (operator, load) = (Operator::of(&brokers), Load::start(&brokers));
     let file = brokers.file(0, "exported.toml");
     std::fs::write(&file, once_settled(&operator, "export --yes")).unwrap();

@@ -16,7 +16,7 @@ use crate::support::replica_set::{client, replicated};
 use crate::support::{PATIENCE, eventually};
 
 /// A cluster under load in which node 0 leads 100 shards, one with a counter and one with a consumer group.
-fn busy() -> Option<(Brokers, Load)> {
+fn busy() -> (Brokers, Load) {
     let brokers = start(3, |spec| {
         spec.caches = vec![replicated(CACHE, 3, "quorum").led_by(&[0])];
         spec.streams
@@ -25,7 +25,7 @@ fn busy() -> Option<(Brokers, Load)> {
             shards: 97,
             ..replicated("many", 3, "quorum").led_by(&[0])
         });
-    })?;
+    });
     let load = Load::paced(&brokers, Duration::from_millis(10));
     load.runtime.block_on(async {
         let mut cache = CacheClient::connect(&brokers, 1).await;
@@ -40,7 +40,7 @@ fn busy() -> Option<(Brokers, Load)> {
             cache.add("sum", 3).await;
         }
     });
-    Some((brokers, load))
+    (brokers, load)
 }
 
 fn assert_counter_and_group_are_whole(brokers: &Brokers, load: &Load) {
@@ -55,12 +55,11 @@ fn assert_counter_and_group_are_whole(brokers: &Brokers, load: &Load) {
     });
 }
 
+#[test_host::needs(etcd)]
 #[test]
 #[ignore = "long; run with --include-ignored"]
 fn a_drain_under_load_loses_nothing() {
-    let Some((mut brokers, load)) = busy() else {
-        return;
-    };
+    let (mut brokers, load) = busy();
     let operator = Operator::of(&brokers);
     operator.is_refused("drain node-1", 2, "--yes");
     operator.is_refused("drain node-9 --yes", 2, "node-1, node-2, node-3");
@@ -85,12 +84,11 @@ fn a_drain_under_load_loses_nothing() {
     load.verify(&mut brokers);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 #[ignore = "long; run with --include-ignored"]
 fn replicas_are_moved_added_dropped_and_replaced_under_load() {
-    let Some(mut brokers) = start(5, |_| {}) else {
-        return;
-    };
+    let mut brokers = start(5, |_| {});
     let (operator, load) = (
         Operator::of(&brokers),
         Load::paced(&brokers, Duration::from_millis(100)),
@@ -125,11 +123,10 @@ fn replicas_are_moved_added_dropped_and_replaced_under_load() {
     load.verify(&mut brokers);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_new_cluster_is_declared_and_grows() {
-    let Some(mut brokers) = prepare(4, |_| {}) else {
-        return;
-    };
+    let mut brokers = prepare(4, |_| {});
     let operator = Operator(format!("etcd://{}/another", brokers.etcd().endpoints()));
     operator.is_refused("status", 2, "cluster init");
     operator.change("init --name prod");
@@ -195,12 +192,11 @@ fn publish(brokers: &Brokers, record: &str) -> (u64, bytes::Bytes) {
     Runtime::new().unwrap().block_on(work)
 }
 
+#[test_host::needs(etcd)]
 #[test]
 #[ignore = "long; run with --include-ignored"]
 fn a_stream_is_removed_and_declared_again() {
-    let Some(mut brokers) = start(3, |_| {}) else {
-        return;
-    };
+    let mut brokers = start(3, |_| {});
     let operator = Operator::of(&brokers);
     let (mut last, _) = publish(&brokers, "old");
     for (record, replicas) in [("a", 3), ("b", 1), ("c", 1), ("d", 3)] {

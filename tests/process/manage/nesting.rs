@@ -3,11 +3,10 @@
 use super::{Operator, S0};
 use crate::etcd::harness::start;
 
+#[test_host::needs(etcd)]
 #[test]
 fn nested_prefixes_are_refused_and_existing_ones_are_left_alone() {
-    let Some(brokers) = start(1, |_| {}) else {
-        return;
-    };
+    let brokers = start(1, |_| {});
     let at = |prefix: &str| Operator(format!("{}{prefix}", brokers.etcd().url()));
     let import = format!("import {} --yes", brokers.cluster.catalog().display());
     at("/a/b/c").change("init");

@@ -41,14 +41,13 @@ async fn insist(brokers: &Brokers, request: Value) -> Value {
     }
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_replicas_are_quorum_and_a_weaker_choice_says_what_it_can_lose() {
-    let Some(brokers) = start(3, |spec| {
+    let brokers = start(3, |spec| {
         spec.streams = vec![replicated("jobs", 1, "leader").led_by(&[0])];
         spec.caches = vec![replicated("jobs", 3, "leader").led_by(&[0])];
-    }) else {
-        return;
-    };
+    });
     let operator = Operator::of(&brokers);
     for (flags, consistency, warning) in [
         ("--replicas 3", "quorum", None),
@@ -106,21 +105,20 @@ async fn three_replicas_are_quorum_and_a_weaker_choice_says_what_it_can_lose() {
 }
 
 /// Three stopped brokers, so that no planned change can begin.
-fn stopped_cluster() -> Option<(Brokers, Operator)> {
+fn stopped_cluster() -> (Brokers, Operator) {
     let mut brokers = start(3, |spec| {
         spec.streams = vec![replicated("jobs", 3, "quorum").led_by(&[0])];
-    })?;
+    });
     let operator = Operator::of(&brokers);
     operator.wait_healthy();
     (0..3).for_each(|node| brokers.kill(node));
-    Some((brokers, operator))
+    (brokers, operator)
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_lowering_of_replicas_that_waits_can_be_taken_back() {
-    let Some((brokers, operator)) = stopped_cluster() else {
-        return;
-    };
+    let (brokers, operator) = stopped_cluster();
     for replicas in [1, 2, 3] {
         operator.json(&format!("set {JOBS} --replicas {replicas} --yes"));
         let state = &brokers.etcd().keys().unwrap()[&format!("shard/{JOBS}/00000")];
@@ -129,11 +127,10 @@ fn a_lowering_of_replicas_that_waits_can_be_taken_back() {
     }
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_wait_for_a_drain_ends_when_it_is_cancelled() {
-    let Some((brokers, operator)) = stopped_cluster() else {
-        return;
-    };
+    let (brokers, operator) = stopped_cluster();
     std::thread::scope(|scope| {
         scope.spawn(|| operator.is_refused("drain node-1 --yes --wait", 1, "cancelled"));
         eventually("the begin of the drain", || {
@@ -143,13 +140,12 @@ fn a_wait_for_a_drain_ends_when_it_is_cancelled() {
     });
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_disk_acknowledges_nothing_as_quorum() {
-    let Some(mut brokers) = start(3, |spec| {
+    let mut brokers = start(3, |spec| {
         spec.streams = vec![replicated("jobs", 1, "leader").led_by(&[0])];
-    }) else {
-        return;
-    };
+    });
     let operator = Operator::of(&brokers);
     insist(&brokers, publish()).await;
     (1..3).for_each(|node| brokers.kill(node));
@@ -175,12 +171,10 @@ async fn one_disk_acknowledges_nothing_as_quorum() {
     assert_eq!(insist(&brokers, publish()).await["offset"], stored);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_create_with_the_default_replicas_finishes_beside_a_dead_broker() {
-    let Some(mut brokers) = start(3, |spec| spec.extra_args.push("--catalog-lease-s=5".into()))
-    else {
-        return;
-    };
+    let mut brokers = start(3, |spec| spec.extra_args.push("--catalog-lease-s=5".into()));
     brokers.kill(2);
     eventually("the end of its registration", || {
         brokers.etcdctl("get /felix-uring/live/node-3")["kvs"].is_null()
@@ -190,13 +184,12 @@ fn a_create_with_the_default_replicas_finishes_beside_a_dead_broker() {
     assert_eq!(spec["replicas"], 3, "{spec}");
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_go_on_while_raised_replicas_are_filled_and_then_need_a_majority() {
-    let Some(mut brokers) = start(3, |spec| {
+    let mut brokers = start(3, |spec| {
         spec.streams = vec![replicated("jobs", 1, "leader").led_by(&[0])];
-    }) else {
-        return;
-    };
+    });
     let operator = Operator::of(&brokers);
     insist(&brokers, publish()).await;
     (1..3).for_each(|node| brokers.kill(node));
@@ -217,11 +210,10 @@ async fn writes_go_on_while_raised_replicas_are_filled_and_then_need_a_majority(
     assert!(is_error(&refused), "{refused}");
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_leader_tells_groups_of_the_records_that_retention_took() {
-    let Some(brokers) = start(2, |_| {}) else {
-        return;
-    };
+    let brokers = start(2, |_| {});
     let operator = Operator::of(&brokers);
     operator.change(&format!(
         "create {JOBS} --replicas 2 --consistency quorum --retention-age 2s"

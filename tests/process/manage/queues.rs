@@ -17,11 +17,10 @@ fn queue(operator: &Operator, name: &str) -> Value {
     declared.find(|row| row["name"] == name).unwrap()["queue"].clone()
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn each_setting_can_be_given_changed_and_removed() {
-    let Some(brokers) = start(1, |_| {}) else {
-        return;
-    };
+    let brokers = start(1, |_| {});
     let operator = Operator::of(&brokers);
     for (flags, says) in [
         ("--max-backlog-bytes 1MiB", "without keep_for"),
@@ -59,11 +58,10 @@ fn each_setting_can_be_given_changed_and_removed() {
     assert!(queue(&operator, JOBS).is_null());
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_file_adds_queues_and_warns_when_it_clears_them() {
-    let Some(brokers) = start(1, |_| {}) else {
-        return;
-    };
+    let brokers = start(1, |_| {});
     let operator = Operator::of(&brokers);
     operator.change(&format!("create {JOBS}"));
     let plain = operator.run("dump").stdout;

@@ -13,14 +13,13 @@ use crate::support::brokers::Brokers;
 use crate::support::replica_set::{Log, client, equal_replicas, tail_of};
 use crate::support::{PATIENCE, eventually};
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_shard_waits_for_its_leader_or_an_in_sync_replica_to_return() {
-    let Some(mut brokers) = start(3, |spec| {
+    let mut brokers = start(3, |spec| {
         spec.extra_args
             .extend(["--catalog-lease-s=5", "--in-sync-patience-ms=5000"].map(String::from))
-    }) else {
-        return;
-    };
+    });
     let (operator, load) = (Operator::of(&brokers), Load::start(&brokers));
     let before = brokers.shard("s0");
     let (in_sync, other) = (before.in_sync[0], 3 - before.in_sync[0]);
@@ -53,12 +52,10 @@ fn a_shard_waits_for_its_leader_or_an_in_sync_replica_to_return() {
     load.verify(&mut brokers);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn an_accepted_loss_opens_the_shard_and_fences_replicas_that_return() {
-    let Some(mut brokers) = start(3, |spec| spec.extra_args.push("--catalog-lease-s=5".into()))
-    else {
-        return;
-    };
+    let mut brokers = start(3, |spec| spec.extra_args.push("--catalog-lease-s=5".into()));
     let (operator, runtime, log) = (
         Operator::of(&brokers),
         Runtime::new().unwrap(),
@@ -99,11 +96,10 @@ fn an_accepted_loss_opens_the_shard_and_fences_replicas_that_return() {
 
 /// The view that the admin endpoint `/catalog` returns must not lag behind the logs' accepted generations: `cluster
 /// recover` reads it, and refuses to run if a log has accepted a generation that is in no broker's view.
+#[test_host::needs(etcd)]
 #[test]
 fn a_broker_reports_the_catalog_that_its_cores_follow() {
-    let Some(brokers) = start(3, |_| {}) else {
-        return;
-    };
+    let brokers = start(3, |_| {});
     let key = format!("shard/{S0}/00000");
     let copy = |index| -> Value {
         let admin = brokers.cluster.node(index).admin_addr();
@@ -132,11 +128,10 @@ fn generation_in(snapshot: &Value, key: &str) -> u64 {
     state["generation"].as_u64().unwrap()
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_cluster_recovers_from_a_restored_or_emptied_etcd() {
-    let Some(mut brokers) = start(3, |_| {}) else {
-        return;
-    };
+    let mut brokers = start(3, |_| {});
     let (operator, load) = (Operator::of(&brokers), Load::start(&brokers));
     let backup = brokers.file(0, "etcd.db");
     let bumped = ["--bump-revision=1000000", "--mark-compacted"];
@@ -192,14 +187,13 @@ fn a_cluster_recovers_from_a_restored_or_emptied_etcd() {
     load.verify(&mut brokers);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_shard_outlives_two_of_its_three_brokers() {
-    let Some(mut brokers) = start(5, |spec| {
+    let mut brokers = start(5, |spec| {
         spec.extra_args
             .extend(["--catalog-lease-s=5", "--in-sync-patience-ms=5000"].map(String::from))
-    }) else {
-        return;
-    };
+    });
     let (operator, runtime) = (Operator::of(&brokers), Runtime::new().unwrap());
     let publish = |brokers: &Brokers, node| {
         runtime.block_on(async {

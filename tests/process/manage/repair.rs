@@ -32,11 +32,10 @@ async fn publish_all(brokers: &Brokers, node: usize, records: impl Iterator<Item
     }
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_replica_that_has_moved_is_deleted_and_can_come_back() {
-    let Some(mut brokers) = start(4, |_| {}) else {
-        return;
-    };
+    let mut brokers = start(4, |_| {});
     let (operator, load) = (Operator::of(&brokers), Load::start(&brokers));
     let replicas = brokers.shard("s0").replicas;
     let (old, new) = (
@@ -86,13 +85,12 @@ fn with_a_file_a_moved_replica_is_deleted_only_by_a_setting() {
     assert_eq!([0, 1].map(|it| brokers.durable_offset(it, "s0")), [1, 1]);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn deleting_one_log_by_hand_leaves_the_other_shards_alone() {
-    let Some(mut brokers) = start(3, |spec| {
+    let mut brokers = start(3, |spec| {
         spec.streams.push(replicated("alone", 1, "leader"))
-    }) else {
-        return;
-    };
+    });
     let load = Load::start(&brokers);
     brokers.kill(0);
     let delete = ["log", "delete", "--stream", "t1/default/s0", "--yes"];
@@ -116,23 +114,17 @@ fn deleting_one_log_by_hand_leaves_the_other_shards_alone() {
     load.verify(&mut brokers);
 }
 
+#[test_host::needs(etcd, mounts)]
 #[test]
 fn a_full_cluster_refuses_only_publishes_and_puts_and_can_be_emptied() {
-    let Some(disks) = (0..3)
-        .map(|_| small_disk(128 << 20))
-        .collect::<Option<Vec<_>>>()
-    else {
-        return;
-    };
-    let Some(mut brokers) = prepare(3, |spec| {
+    let disks = Vec::from_iter((0..3).map(|_| small_disk(128 << 20)));
+    let mut brokers = prepare(3, |spec| {
         spec.caches = vec![replicated(CACHE, 3, "quorum")];
         spec.extra_args
             .retain(|it| !it.starts_with("--reserve-bytes"));
         spec.extra_args
             .extend(["--reserve-bytes=24MiB", "--retention-grace-s=0"].map(String::from));
-    }) else {
-        return;
-    };
+    });
     for (node, disk) in brokers.cluster.nodes_mut().iter_mut().zip(&disks) {
         std::fs::remove_dir_all(node.data_dir()).unwrap();
         std::os::unix::fs::symlink(&disk.at, node.data_dir()).unwrap();
@@ -216,11 +208,10 @@ fn a_full_cluster_refuses_only_publishes_and_puts_and_can_be_emptied() {
     ));
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn zeroed_blocks_on_every_replica_are_repaired_and_close_no_new_shard() {
-    let Some(mut brokers) = start(3, |spec| spec.extra_args.push("--recent-bytes=0".into())) else {
-        return;
-    };
+    let mut brokers = start(3, |spec| spec.extra_args.push("--recent-bytes=0".into()));
     let record = |number: usize| {
         let mut bytes = format!("<record {number:03}>").into_bytes();
         bytes.resize(256 << 10, b'.');
@@ -254,11 +245,10 @@ fn zeroed_blocks_on_every_replica_are_repaired_and_close_no_new_shard() {
     operator.wait_healthy();
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_broker_that_joins_under_a_forgotten_name_is_not_suspected() {
-    let Some(mut brokers) = start(4, fails_over) else {
-        return;
-    };
+    let mut brokers = start(4, fails_over);
     let operator = Operator::of(&brokers);
     brokers.kill(3);
     operator.wait_attention("broker_gone");
@@ -272,11 +262,10 @@ fn a_broker_that_joins_under_a_forgotten_name_is_not_suspected() {
     operator.wait_healthy();
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn the_planner_moves_a_majority_out_of_one_zone() {
-    let Some(mut brokers) = start(4, |_| {}) else {
-        return;
-    };
+    let mut brokers = start(4, |_| {});
     let (operator, before) = (Operator::of(&brokers), brokers.shard("s0"));
     let spare = (0..4).find(|it| !before.replicas.contains(it)).unwrap();
     for index in 0..4 {
@@ -297,11 +286,10 @@ fn the_planner_moves_a_majority_out_of_one_zone() {
     assert!(brokers.shard("s0").replicas.contains(&spare));
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn long_names_do_not_stop_the_planner() {
-    let Some(brokers) = start(1, |_| {}) else {
-        return;
-    };
+    let brokers = start(1, |_| {});
     let (operator, long) = (Operator::of(&brokers), "%E6%95%B0".repeat(170));
     let keys = &brokers.etcd().keys().unwrap()["tenant/t1"];
     brokers.etcdctl(&format!("put /felix-uring/tenant/{long} {keys}"));

@@ -76,18 +76,17 @@ fn put_if(brokers: &Brokers, key: &str, condition: Value) -> Option<u64> {
         .filter(|_| answer["applied"] == true)
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_removal_is_done_only_when_no_broker_can_acknowledge_writes() {
-    let Some(mut brokers) = prepare(2, |spec| {
+    let mut brokers = prepare(2, |spec| {
         let alone = |name, node| ShardedSpec::new(name, 1).led_by(&[node]);
         spec.streams = vec![alone("alone", 0), alone("kept", 0), alone("s0", 1)];
         spec.streams[0].shards = 5;
         spec.caches = vec![alone(CACHE, 0)];
         spec.extra_args.push("--catalog-lease-s=5".into());
         spec.cores_per_node = 2;
-    }) else {
-        return;
-    };
+    });
     let relay = Relay::to(brokers.etcd().members[0].client_addr);
     let url = format!("etcd://{}", relay.0);
     brokers.cluster.node_mut(0).set_flag("--catalog", url);
@@ -136,11 +135,10 @@ fn a_removal_is_done_only_when_no_broker_can_acknowledge_writes() {
     operator.wait_healthy();
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn offsets_and_versions_of_an_earlier_use_match_nothing() {
-    let Some(brokers) = start(1, |spec| spec.caches = vec![replicated(CACHE, 1, "leader")]) else {
-        return;
-    };
+    let brokers = start(1, |spec| spec.caches = vec![replicated(CACHE, 1, "leader")]);
     let operator = Operator::of(&brokers);
     let fill = |count| {
         let (mut offset, mut version) = (None, None);

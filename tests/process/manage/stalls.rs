@@ -42,22 +42,21 @@ impl Drop for Frozen {
 }
 
 /// Gives the first broker a file system of its own.
-fn own_disk(brokers: &Brokers) -> Option<SmallDisk> {
-    let (disk, dir) = (small_disk(200 << 20)?, brokers.cluster.node(0).data_dir());
+fn own_disk(brokers: &Brokers) -> SmallDisk {
+    let (disk, dir) = (small_disk(200 << 20), brokers.cluster.node(0).data_dir());
     std::fs::remove_dir_all(dir).unwrap();
     std::os::unix::fs::symlink(&disk.at, dir).unwrap();
-    Some(disk)
+    disk
 }
 
+#[test_host::needs(etcd, mounts)]
 #[test]
 fn a_broker_on_a_frozen_disk_loses_its_shards_and_can_be_drained_and_stopped() {
-    let brokers = prepare(3, |spec| {
+    let mut brokers = prepare(3, |spec| {
         let flags = ["--disk-stall-ms=5000", "--shutdown-deadline-ms=4000"];
         spec.extra_args.extend(flags.map(String::from));
     });
-    let Some((disk, mut brokers)) = brokers.and_then(|it| Some((own_disk(&it)?, it))) else {
-        return;
-    };
+    let disk = own_disk(&brokers);
     brokers.start_all();
     let (operator, load) = (Operator::of(&brokers), Load::start(&brokers));
     let frozen = Frozen::new(&disk);
@@ -79,15 +78,14 @@ fn a_broker_on_a_frozen_disk_loses_its_shards_and_can_be_drained_and_stopped() {
     load.verify(&mut brokers);
 }
 
+#[test_host::needs(mounts)]
 #[test]
 fn an_idle_broker_with_a_catalog_file_reports_a_frozen_disk_until_it_thaws() {
     let mut brokers = Brokers::prepare_with(1, |spec| {
         declare(spec);
         spec.env.push(("FELIX_DISK_STALL_MS".into(), "1000".into()));
     });
-    let Some(disk) = own_disk(&brokers) else {
-        return;
-    };
+    let disk = own_disk(&brokers);
     brokers.start_node(0);
     let admin = brokers.cluster.node(0).admin_addr().to_string();
     let status = |flag| run(&mut felix(&["status", flag, &admin]), PATIENCE);
@@ -116,12 +114,11 @@ fn shut_down(disk: &SmallDisk) {
     assert_eq!(result, 0, "{}", std::io::Error::last_os_error());
 }
 
+#[test_host::needs(mounts)]
 #[test]
 fn an_idle_broker_reports_a_disk_that_fails_writes() {
     let mut brokers = Brokers::prepare_with(1, declare);
-    let Some(disk) = own_disk(&brokers) else {
-        return;
-    };
+    let disk = own_disk(&brokers);
     brokers.start_node(0);
     shut_down(&disk);
     brokers.wait_log(0, "the disk fails writes");

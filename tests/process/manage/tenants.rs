@@ -6,11 +6,10 @@ use serde_json::json;
 use super::Operator;
 use crate::etcd::harness::start;
 
+#[test_host::needs(etcd)]
 #[test]
 fn single_keys_and_quotas_change_and_the_rest_stays() {
-    let Some(brokers) = start(1, |_| {}) else {
-        return;
-    };
+    let brokers = start(1, |_| {});
     let operator = Operator::of(&brokers);
     let tenant = || operator.json("list")["tenants"][0].clone();
     let key_file = |name: &str, kid| {

@@ -53,15 +53,14 @@ pub(super) fn assert_holds(brokers: &Brokers, stream: &str, records: &[&str]) {
     );
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_tenant_comes_back_whole_after_a_crash_and_the_loss_of_etcd() {
-    let Some(mut brokers) = start(3, |spec| {
+    let mut brokers = start(3, |spec| {
         spec.caches = vec![replicated(CACHE, 3, "quorum")];
         // More shards than fit one etcd transaction.
         spec.streams[2].shards = 120;
-    }) else {
-        return;
-    };
+    });
     let (operator, runtime) = (Operator::of(&brokers), Runtime::new().unwrap());
     for record in ["r0", "r1"] {
         publish(&brokers, "s0", record);
@@ -113,11 +112,10 @@ fn a_tenant_comes_back_whole_after_a_crash_and_the_loss_of_etcd() {
     operator.wait_healthy();
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn the_logs_of_a_removed_stream_are_forgotten_also_by_a_broker_that_was_away() {
-    let Some(mut brokers) = start(3, |_| {}) else {
-        return;
-    };
+    let mut brokers = start(3, |_| {});
     const NAME: &str = "stream/t1/default/wide";
     const SHARDS: u32 = 100;
     let operator = Operator::of(&brokers);
@@ -160,11 +158,10 @@ fn the_logs_of_a_removed_stream_are_forgotten_also_by_a_broker_that_was_away() {
     }
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn the_records_go_when_the_grace_period_is_ended_or_impossible() {
-    let Some(brokers) = start(1, |_| {}) else {
-        return;
-    };
+    let brokers = start(1, |_| {});
     let operator = Operator::of(&brokers);
     let (remove, create) = (format!("remove {S0}"), format!("create {S0}"));
     let (now, undo) = (format!("{remove} --now"), format!("{remove} --undo --yes"));
@@ -187,13 +184,13 @@ fn the_records_go_when_the_grace_period_is_ended_or_impossible() {
     operator.is_refused(&undo, 2, "grace period has ended");
 }
 
+#[test_host::needs(etcd, mounts)]
 #[test]
 fn a_disk_that_fills_up_ends_the_grace_period() {
-    let Some((disk, mut brokers)) = small_disk(100 << 20).zip(prepare(1, |spec| {
+    let disk = small_disk(100 << 20);
+    let mut brokers = prepare(1, |spec| {
         spec.streams.push(ShardedSpec::new("s1", 1));
-    })) else {
-        return;
-    };
+    });
     let dir = brokers.cluster.node(0).data_dir();
     std::fs::remove_dir_all(dir).unwrap();
     std::os::unix::fs::symlink(&disk.at, dir).unwrap();
@@ -209,15 +206,14 @@ fn a_disk_that_fills_up_ends_the_grace_period() {
     operator.is_refused(&format!("remove {S0} --undo --yes"), 2, "has ended");
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn the_default_retention_does_not_trim_a_removed_stream() {
-    let Some(brokers) = start(1, |spec| {
+    let brokers = start(1, |spec| {
         spec.streams = vec![ShardedSpec::new("s0", 1), ShardedSpec::new("s1", 1)];
         let flags = ["--retention-age-s=1", "--retention-grace-s=0"];
         spec.extra_args.extend(flags.map(String::from));
-    }) else {
-        return;
-    };
+    });
     let operator = Operator::of(&brokers);
     operator.change(&format!("set {S0} --retention-age 0s"));
     publish(&brokers, "s0", "a");
@@ -236,13 +232,12 @@ fn the_default_retention_does_not_trim_a_removed_stream() {
     assert_holds(&brokers, "s0", &["a"]);
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn an_undo_never_hides_that_a_replica_was_lost_meanwhile() {
-    let Some(mut brokers) = start(3, |spec| {
+    let mut brokers = start(3, |spec| {
         spec.streams[1] = replicated("s1", 1, "leader").led_by(&[0]);
-    }) else {
-        return;
-    };
+    });
     let operator = Operator::of(&brokers);
     for stream in ["s0", "s1"] {
         publish(&brokers, stream, "a");

@@ -4,11 +4,10 @@ use super::{Operator, S0};
 use crate::etcd::harness::start;
 use crate::support::eventually;
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_blocked_drain_and_a_broker_that_does_not_lead_give_their_reasons() {
-    let Some(brokers) = start(3, |_| {}) else {
-        return;
-    };
+    let brokers = start(3, |_| {});
     let operator = Operator::of(&brokers);
     operator.change("drain node-1");
     let blocked = "drain node-2 --yes --wait --timeout 1s";
@@ -25,14 +24,13 @@ fn a_blocked_drain_and_a_broker_that_does_not_lead_give_their_reasons() {
     });
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_move_names_the_replica_that_it_waits_for() {
-    let Some(mut brokers) = start(3, |spec| {
+    let mut brokers = start(3, |spec| {
         spec.extra_args.push("--suspect-after-ms=60000".into());
         spec.extra_args.push("--catalog-lease-s=60".into());
-    }) else {
-        return;
-    };
+    });
     let operator = Operator::of(&brokers);
     let planner = operator.json("status")["planner"].take();
     let paused = if planner == "node-2" { 2 } else { 1 };

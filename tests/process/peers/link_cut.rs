@@ -115,11 +115,10 @@ impl Sent {
     }
 }
 
+#[test_host::needs(netns)]
 #[test]
 fn a_lost_link_fails_its_waiters_keeps_what_was_acknowledged_and_comes_back() {
-    let Some(net) = Net::or_skip(2, "link_cut") else {
-        return;
-    };
+    let net = Net::of(2);
     net.block_on(async {
         let mut brokers = Brokers::start_in(&net, 2, |_| {});
         let token = brokers.token();

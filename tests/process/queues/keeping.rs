@@ -8,11 +8,10 @@ use crate::support::client::{blob, call, json_request};
 const BACKLOG_PERCENT: &str = "felix_queue_backlog_percent";
 
 /// The storage knows sizes only by segment, and the finished jobs share one with the others.
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn finished_jobs_are_no_backlog_for_a_new_leader_or_after_a_change_of_settings() {
-    let Some(brokers) = start_queue("--keep-for workers --max-backlog-bytes 100000") else {
-        return;
-    };
+    let brokers = start_queue("--keep-for workers --max-backlog-bytes 100000");
     let (_client, mut publisher) = client(&brokers, 0).await;
     let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
     for offset in 0..8 {
@@ -34,12 +33,11 @@ async fn finished_jobs_are_no_backlog_for_a_new_leader_or_after_a_change_of_sett
     assert_eq!(fill(&mut publisher).await.0, 97);
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_group_keeps_its_jobs_at_a_broker_that_never_knew_it_and_refuses_no_publish() {
     let settings = "--keep-for workers,audit --max-backlog-bytes 20000";
-    let Some(mut brokers) = start_queue(settings) else {
-        return;
-    };
+    let mut brokers = start_queue(settings);
     let (_client, mut publisher) = client(&brokers, 0).await;
     assert_eq!(fill(&mut publisher).await.0, 20);
     let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
@@ -62,11 +60,10 @@ async fn a_removed_group_keeps_its_jobs_at_a_broker_that_never_knew_it_and_refus
 }
 
 /// Retention goes by segments. The leader begins a new one after the finished jobs, and its followers do not.
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn followers_delete_what_their_leader_has_although_they_go_on_writing_that_segment() {
-    let Some(mut brokers) = start_queue("--keep-for workers --retention-age 10s") else {
-        return;
-    };
+    let mut brokers = start_queue("--keep-for workers --retention-age 10s");
     let (_client, mut publisher) = client(&brokers, 0).await;
     publish_records(&mut publisher, 0..5).await;
     let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
@@ -85,11 +82,10 @@ async fn followers_delete_what_their_leader_has_although_they_go_on_writing_that
 }
 
 /// The absent broker may have deleted what its successor still has, and could lead again before it is refilled.
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_goes_back_only_half_its_retention_while_the_last_leader_is_away() {
-    let Some(mut brokers) = start_queue("--keep-for workers,audit") else {
-        return;
-    };
+    let mut brokers = start_queue("--keep-for workers,audit");
     let (_client, mut publisher) = client(&brokers, 0).await;
     publisher.must_publish(QUEUE, "x".repeat(3000)).await;
     publish_records(&mut publisher, 1..5).await;
@@ -138,12 +134,11 @@ async fn a_group_goes_back_only_half_its_retention_while_the_last_leader_is_away
     assert_eq!(member.poll(10, 0).await.len(), 4);
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refusal_asks_for_no_workers_if_the_oldest_job_waits_for_its_retry() {
     let settings = "--keep-for workers --max-backlog-bytes 2000 --group-retry-delays 12h";
-    let Some(brokers) = start_queue(settings) else {
-        return;
-    };
+    let brokers = start_queue(settings);
     let (_client, mut publisher) = client(&brokers, 0).await;
     publish_records(&mut publisher, 0..1).await;
     let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
@@ -159,11 +154,10 @@ async fn a_refusal_asks_for_no_workers_if_the_oldest_job_waits_for_its_retry() {
     tokio::time::timeout(PATIENCE, refusal).await.unwrap();
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_queue_answers_a_resent_batch_with_its_offset_and_takes_no_new_one() {
-    let Some(brokers) = start_queue("--keep-for workers --max-backlog-bytes 1000") else {
-        return;
-    };
+    let brokers = start_queue("--keep-for workers --max-backlog-bytes 1000");
     let (_client, mut stream) = client(&brokers, 0).await;
     let init = call(&mut stream, QUEUE, json!({"type": "producer_init"})).await;
     let batch = |sequence: u64| {

@@ -210,11 +210,10 @@ async fn a_catalog_file_revokes_one_subject_and_suspends_all() {
     }
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test]
 async fn the_command_revokes_what_was_issued_before_it_and_nothing_after() {
-    let Some(brokers) = crate::etcd::harness::start(2, |_| {}) else {
-        return;
-    };
+    let brokers = crate::etcd::harness::start(2, |_| {});
     let leaked = brokers.token_of(|_| {});
     let mut held = Vec::new();
     for node in [0, 1] {

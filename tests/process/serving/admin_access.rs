@@ -66,11 +66,10 @@ fn all_but_the_health_paths_need_a_token_that_can_be_replaced() {
     assert!(!brokers.log(0).contains(TOKENS[0]));
 }
 
+#[test_host::needs(etcd)]
 #[test]
 fn a_recovery_takes_its_keys_only_from_ports_that_it_has_verified() {
-    let Some(mut brokers) = prepare(1, |_| {}) else {
-        return;
-    };
+    let mut brokers = prepare(1, |_| {});
     let [token, _] = protect(&mut brokers, true);
     let admin = brokers.cluster.node(0).admin_addr();
     assert_eq!(get(admin, "/ready", PATIENCE).unwrap().status, 200);

@@ -76,11 +76,10 @@ async fn wait_base(brokers: &Brokers, node: usize, base: u64, limit: Duration) {
     }
 }
 
+#[test_host::needs(faketime)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn steps_of_the_clock_change_no_ttl_and_delete_no_young_record() {
-    let Some(clock) = WallClock::or_skip() else {
-        return;
-    };
+    let clock = WallClock::start();
     let brokers = Brokers::start_with(1, |spec| {
         spec.caches = vec![ShardedSpec::new(CACHE, 1)];
         spec.streams.push(ShardedSpec::new(KEPT.name, 1));
@@ -113,11 +112,10 @@ async fn steps_of_the_clock_change_no_ttl_and_delete_no_young_record() {
     );
 }
 
+#[test_host::needs(faketime)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_that_starts_with_its_clock_ahead_deletes_nothing_as_follower_or_leader() {
-    let Some(clock) = WallClock::or_skip() else {
-        return;
-    };
+    let clock = WallClock::start();
     let mut brokers = three([1800; 3], Some(&clock));
     wait_open(&brokers, 0, KEPT).await;
     publish(&brokers, 0, 3).await;
@@ -132,11 +130,10 @@ async fn a_broker_that_starts_with_its_clock_ahead_deletes_nothing_as_follower_o
     assert_eq!(base_later(&brokers, 1).await, 0);
 }
 
+#[test_host::needs(faketime)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_clock_steps_keeps_its_streams_and_accepts_good_tokens() {
-    let Some(clock) = WallClock::or_skip() else {
-        return;
-    };
+    let clock = WallClock::start();
     let brokers = three([1800; 3], Some(&clock));
     assign(&brokers, "stream", KEPT.name, 5, &[1, 0, 2]);
     wait_open_at(&brokers, 1, KEPT, 5).await;
@@ -152,14 +149,11 @@ async fn a_leader_whose_clock_steps_keeps_its_streams_and_accepts_good_tokens() 
     publish(&brokers, 0, 1).await;
 }
 
+#[test_host::needs(etcd, faketime)]
 #[test]
 fn a_broker_gets_its_leaders_back_only_once_its_clock_is_right() {
-    let Some(clock) = WallClock::or_skip() else {
-        return;
-    };
-    let Some(mut brokers) = prepare_with_default_limits(3, |_| {}) else {
-        return;
-    };
+    let clock = WallClock::start();
+    let mut brokers = prepare_with_default_limits(3, |_| {});
     let command = brokers.cluster.node_mut(2).command_mut();
     command.env.extend(uncached(&clock));
     brokers.start_all();

@@ -6,7 +6,7 @@ use std::process::Command;
 use felix_uring_server::local_cluster::ShardedSpec;
 use shard_executor::topology::{allowed_cpus, parse_cpu_list};
 
-use crate::support::brokers::{Brokers, FIRST, has_strace, scratch, under_strace};
+use crate::support::brokers::{Brokers, FIRST, scratch, under_strace};
 use crate::support::command::{felix, run};
 use crate::support::replica_set::client;
 use crate::support::{PATIENCE, eventually};
@@ -19,12 +19,10 @@ fn affinity(task: PathBuf) -> Option<(String, Vec<usize>)> {
     Some((field("Name:")?.trim().to_owned(), cpus))
 }
 
+#[test_host::needs(two_cpus)]
 #[test]
 fn threads_that_lose_their_affinity_get_it_back() {
     let cpus = allowed_cpus().unwrap();
-    if cpus.len() < 2 {
-        return eprintln!("SKIPPED: needs two CPUs");
-    }
     let brokers = Brokers::start(1);
     let pid = brokers.cluster.node(0).pid().unwrap();
     let threads = || {
@@ -48,11 +46,9 @@ fn threads_that_lose_their_affinity_get_it_back() {
     brokers.wait_metric(0, "felix_core_repins_total", 1.0);
 }
 
+#[test_host::needs(strace)]
 #[test]
 fn further_cores_do_not_read_the_topology_again() {
-    if !has_strace() {
-        return;
-    }
     let reads = [1, 3].map(|cores| {
         let dir = scratch();
         let trace = dir.path().join("trace");

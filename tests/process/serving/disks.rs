@@ -10,7 +10,7 @@ use felix_uring_server::local_cluster::ShardedSpec;
 
 use super::lag::{HEALTHY, status};
 use super::{Running, fetch, serve};
-use crate::support::brokers::{Brokers, has_strace};
+use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
 use crate::support::faults::small_disk;
 use crate::support::replica_set::client;
@@ -232,11 +232,10 @@ async fn working_disks_are_taken_out() {
     assert_eq!(host.publish().await, [Some(2); 8]);
 }
 
+#[test_host::needs(mounts)]
 #[test]
 fn a_removal_needs_space_for_the_logs() {
-    let Some(disk) = small_disk(4 << 20) else {
-        return;
-    };
+    let disk = small_disk(4 << 20);
     let host = Host::new();
     drop(host.start("a"));
     let line = format!("spread a {} --remove a --yes", disk.at.display());
@@ -244,11 +243,9 @@ fn a_removal_needs_space_for_the_logs() {
     drop(host.start("a"));
 }
 
+#[test_host::needs(strace)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removal_that_is_killed_at_any_step_can_be_repeated() {
-    if !has_strace() {
-        return;
-    }
     let host = Host::new();
     let broker = host.start("a b");
     assert_eq!(host.publish().await, [Some(0); 8]);

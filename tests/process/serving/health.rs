@@ -103,21 +103,21 @@ fn threads(brokers: &Brokers) -> Vec<Thread> {
         .collect()
 }
 
+#[test_host::needs(two_cpus)]
 #[test]
 fn only_the_data_core_runs_on_its_cpu() {
     assert_data_core_is_alone(None);
 }
 
+#[test_host::needs(etcd, two_cpus)]
 #[test]
 fn no_thread_for_etcd_runs_on_a_data_cpu() {
-    if crate::etcd::harness::has_etcd() {
-        assert_data_core_is_alone(Some(EtcdSpec::new(1)));
-    }
+    assert_data_core_is_alone(Some(EtcdSpec::new(1)));
 }
 
 fn assert_data_core_is_alone(etcd: Option<EtcdSpec>) {
     let [_, .., cpu] = allowed_cpus().unwrap()[..] else {
-        return eprintln!("SKIPPED: needs two CPUs");
+        panic!("this test needs two CPUs");
     };
     let brokers = Brokers::start_with(1, |spec| {
         spec.cpus = vec![vec![cpu as _]];
@@ -130,10 +130,11 @@ fn assert_data_core_is_alone(etcd: Option<EtcdSpec>) {
     });
 }
 
+#[test_host::needs(two_cpus)]
 #[test]
 fn a_pinned_local_broker_stays_off_its_neighbours_cpu() {
     let [own, .., other] = allowed_cpus().unwrap()[..] else {
-        return eprintln!("SKIPPED: needs two CPUs");
+        panic!("this test needs two CPUs");
     };
     let brokers = Brokers::start_with(2, |spec| spec.cpus = vec![vec![own], vec![other]]);
     let mut there = threads(&brokers);

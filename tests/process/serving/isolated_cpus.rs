@@ -4,7 +4,7 @@ use std::process::Command;
 
 use shard_executor::topology::allowed_cpus;
 
-use super::{Running, has_namespaces, serve};
+use super::{Running, serve};
 use crate::support::brokers::Brokers;
 use crate::support::command::{felix, run};
 use crate::support::{PATIENCE, eventually};
@@ -35,14 +35,11 @@ fn on_host(brokers: &Brokers, isolated: &[usize], mask: &[usize], inner: &Comman
     command
 }
 
+#[test_host::needs(all_cpus, two_cpus, userns)]
 #[test]
 fn isolated_cpus_take_the_data_cores_and_no_control_thread() {
     // Isolate the first CPU, which `--cores N` would otherwise choose last.
     let cpus = allowed_cpus().unwrap();
-    let online = shard_executor::topology::Topology::read_host().unwrap();
-    if cpus.len() < 2 || cpus.len() < online.cpus().len() || !has_namespaces() {
-        return eprintln!("SKIPPED: needs two CPUs, no affinity mask, and namespaces");
-    }
     let (isolated, others) = cpus.split_at(1);
     let (cpu, brokers) = (isolated[0], Brokers::prepare_with(1, |_| {}));
     for cores in ["1".to_owned(), format!("{cpu}-{cpu}")] {

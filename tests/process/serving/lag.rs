@@ -83,13 +83,13 @@ async fn lost_followers_of_more_idle_shards_than_the_status_lists_are_seen() {
     lose_both_followers(brokers, FIRST, 301.0).await;
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_followers_are_seen_on_etcd() {
-    if let Some(brokers) = harness::start(3, |spec| {
+    let brokers = harness::start(3, |spec| {
         spec.extra_args.push("--suspect-after-ms=5s".into())
-    }) {
-        lose_both_followers(brokers, harness::STREAMS[0], 1.0).await;
-    }
+    });
+    lose_both_followers(brokers, harness::STREAMS[0], 1.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

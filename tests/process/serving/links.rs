@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use felix_uring_server::local_cluster::NodeSite;
 use serde_json::Value;
 
-use super::{Running, has_namespaces, serve};
+use super::{Running, serve};
 use crate::support::brokers::{Brokers, FIRST, SECOND, scratch};
 use crate::support::client::Client;
 use crate::support::netns::Net;
@@ -35,13 +35,6 @@ async fn link_after_failures(brokers: &Brokers, failures: u64) -> Value {
         assert!(Instant::now() < deadline, "{link}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-}
-
-fn has_ipv6() -> bool {
-    let bound = UdpSocket::bind("[::1]:0");
-    bound
-        .inspect_err(|error| eprintln!("SKIPPED: no IPv6: {error}"))
-        .is_ok()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -88,11 +81,9 @@ async fn a_refused_peer_is_shown_as_refused_with_both_names_and_waits_as_configu
     assert!(link["retry_in_ms"].as_u64() > Some(1_500_000), "{link}");
 }
 
+#[test_host::needs(ipv6)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_ipv4_broker_and_an_ipv6_broker_reach_each_other() {
-    if !has_ipv6() {
-        return;
-    }
     let mut brokers = Brokers::prepare_with(2, |_| {});
     let ipv6 = (
         Ipv6Addr::LOCALHOST,
@@ -109,11 +100,10 @@ async fn an_ipv4_broker_and_an_ipv6_broker_reach_each_other() {
     forward(&brokers, 1, FIRST).await;
 }
 
+#[test_host::needs(ipv6, netns)]
 #[test]
 fn a_listener_on_every_ipv6_address_reaches_an_ipv4_peer() {
-    let Some(net) = Net::or_skip(1, "a wildcard listener").filter(|_| has_ipv6()) else {
-        return;
-    };
+    let net = Net::of(1);
     net.block_on(async {
         // Both brokers run in the network namespace of this thread.
         let thread = std::fs::canonicalize("/proc/thread-self").unwrap();
@@ -136,11 +126,10 @@ fn a_listener_on_every_ipv6_address_reaches_an_ipv4_peer() {
     });
 }
 
+#[test_host::needs(netns)]
 #[test]
 fn mtu_probes_are_not_send_errors() {
-    let Some(net) = Net::or_skip(2, "MTU probes") else {
-        return;
-    };
+    let net = Net::of(2);
     net.block_on(async {
         let brokers = Brokers::start_in(&net, 2, |_| {});
         forward(&brokers, 0, SECOND).await;
@@ -154,11 +143,9 @@ fn mtu_probes_are_not_send_errors() {
     });
 }
 
+#[test_host::needs(userns)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_name_is_looked_up_again_and_each_of_its_addresses_is_tried() {
-    if !has_namespaces() {
-        return;
-    }
     // Give the first broker a private `/etc`, so that it resolves names only from the test's `hosts` file.
     let etc = scratch();
     let write = |name: &str, text: &str| std::fs::write(etc.path().join(name), text).unwrap();

@@ -42,9 +42,11 @@ fn publish_to(shard: u32) -> Bytes {
 async fn a_broker_of_64_cores_starts_small_and_takes_the_largest_record_and_256_shards() {
     let mut check = felix(&["check", "--oversubscribe", &format!("--cores={CORES}")]);
     let checked = run(&mut check, PATIENCE);
-    if checked.stdout.contains("FAIL locked-memory") || checked.stdout.contains("FAIL open-files") {
-        return eprintln!("SKIPPED: needs 15 MiB of lockable memory and 4,352 open files");
-    }
+    assert!(
+        !checked.stdout.contains("FAIL locked-memory")
+            && !checked.stdout.contains("FAIL open-files"),
+        "this test needs 15 MiB of lockable memory and 4,352 open files"
+    );
     // Each core prepares up to four segments of 12 MiB: 3 GiB in all.
     let mut brokers = Brokers::start_with(1, |spec| {
         spec.cores_per_node = CORES;
@@ -106,11 +108,9 @@ fn the_allocator_leaves_huge_pages_to_the_log_buffers() {
 }
 
 /// On a host with huge pages on `always`, the kernel would otherwise charge 2 MiB of locked memory for each buffer.
+#[test_host::needs(huge_pages)]
 #[test]
 fn buffers_that_are_registered_with_a_ring_cannot_lie_in_huge_pages() {
-    if !std::path::Path::new("/sys/kernel/mm/transparent_hugepage").exists() {
-        return eprintln!("SKIPPED: the kernel has no transparent huge pages");
-    }
     let brokers = Brokers::start_with(1, |spec| spec.cores_per_node = 2);
     let pid = brokers.cluster.node(0).pid().unwrap();
     let hex = |text: &str| u64::from_str_radix(text, 16).unwrap();

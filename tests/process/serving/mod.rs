@@ -86,13 +86,3 @@ impl Drop for Running {
         let _ = self.0.wait();
     }
 }
-
-/// Whether this host lets a test make a user namespace and a mount namespace.
-fn has_namespaces() -> bool {
-    let tried = Command::new("unshare").args(["-Urm", "true"]).output();
-    let has = tried.is_ok_and(|output| output.status.success());
-    if !has {
-        eprintln!("SKIPPED: no user namespaces on this host");
-    }
-    has
-}

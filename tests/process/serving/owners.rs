@@ -14,13 +14,13 @@ use crate::support::replica_set::client;
 
 const OWNER: (u32, u32) = (65_534, 65_533);
 
-fn give_away(path: &Path) -> bool {
+fn give_away(path: &Path) {
     let owner = format!("{}:{}", OWNER.0, OWNER.1);
     let ran = Command::new("chown")
         .args(["-hR", &owner])
         .arg(path)
         .output();
-    ran.unwrap().status.success()
+    assert!(ran.unwrap().status.success());
 }
 
 /// The files at or below `path` whose user and group are not `OWNER`.
@@ -35,12 +35,11 @@ fn foreign(path: &Path) -> Vec<PathBuf> {
     own.into_iter().chain(below).collect()
 }
 
+#[test_host::needs(root)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_of_root_keep_the_owner() {
     let brokers = Brokers::prepare_with(1, |_| {});
-    if !give_away(brokers.cluster.node(0).data_dir()) {
-        return eprintln!("SKIPPED: needs root");
-    }
+    give_away(brokers.cluster.node(0).data_dir());
     let broker = Running::ready(
         &brokers,
         serve(&brokers)
@@ -71,7 +70,7 @@ async fn commands_of_root_keep_the_owner() {
     };
     std::os::unix::fs::chown(data.join("meta"), Some(0), Some(0)).unwrap();
     command("check --data-dir data", "WARN file-owners");
-    assert!(give_away(&data));
+    give_away(&data);
     // Make the data directory unreachable for the broker's user, as a backup inside root's home directory would be.
     fs::set_permissions(&home, fs::Permissions::from_mode(0o700)).unwrap();
     fs::remove_file(data.join("lock")).unwrap();
@@ -98,18 +97,17 @@ async fn commands_of_root_keep_the_owner() {
     let text = fs::read_to_string(catalog).unwrap();
     let node = "[[node]]\nid = 'node-2'\nclient = '127.0.0.1:1'\ninternal = '127.0.0.1:2'\n";
     fs::write(&edited, format!("{text}\n{node}")).unwrap();
-    assert!(give_away(&edited));
+    give_away(&edited);
     command("catalog pin ../edited.toml --from ../catalog.toml", "wrote");
     assert_eq!(foreign(&edited), Vec::<PathBuf>::new());
 }
 
+#[test_host::needs(root)]
 #[test]
 fn root_serves_on_a_volume_of_another_user_with_or_without_capabilities() {
     let brokers = Brokers::prepare_with(1, |_| {});
     let data = brokers.cluster.node(0).data_dir();
-    if !give_away(data) {
-        return eprintln!("SKIPPED: needs root");
-    }
+    give_away(data);
     fs::set_permissions(data, fs::Permissions::from_mode(0o777)).unwrap();
     let mut confined = serve(&brokers);
     // SAFETY: the closure only makes system calls that take no pointers.

@@ -41,17 +41,12 @@ impl Drop for Partition {
     }
 }
 
+#[test_host::needs(mounts)]
 #[test]
 fn a_broker_starts_on_a_partition() {
     let dir = scratch();
     let path = |name| dir.path().join(name).display().to_string();
-    let _partition = match Partition::mount(&path("image"), &path("mounted")) {
-        Ok(partition) => partition,
-        Err(why) => {
-            assert!(std::env::var_os("CI").is_none(), "{why}");
-            return eprintln!("SKIPPED: a partition cannot be mounted: {why}");
-        }
-    };
+    let _partition = Partition::mount(&path("image"), &path("mounted")).unwrap();
     let brokers = Brokers::prepare_with(1, |_| {});
     let mut command = serve(&brokers);
     command.env("FELIX_DATA_DIR", path("mounted/data"));

@@ -4,14 +4,12 @@ use std::time::Duration;
 use std::time::Instant;
 
 use crate::support::PATIENCE;
-use crate::support::brokers::{Brokers, FIRST, has_strace, scratch, under_strace};
+use crate::support::brokers::{Brokers, FIRST, scratch, under_strace};
 use crate::support::replica_set::client;
 
+#[test_host::needs(strace)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_passing_eagain_of_io_uring_enter_ends_nothing() {
-    if !has_strace() {
-        return;
-    }
     let dir = scratch();
     let trace = dir.path().join("trace");
     let mut brokers = Brokers::start_with(1, |spec| {
@@ -29,11 +27,9 @@ async fn a_passing_eagain_of_io_uring_enter_ends_nothing() {
 }
 
 /// A core must sleep without `membarrier`, which interrupts all the broker's threads and takes a host-wide mutex.
+#[test_host::needs(strace)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_core_sleeps_without_a_membarrier() {
-    if !has_strace() {
-        return;
-    }
     let dir = scratch();
     let trace = dir.path().join("trace");
     let brokers = Brokers::start_with(1, |spec| {
@@ -58,12 +54,9 @@ async fn a_core_sleeps_without_a_membarrier() {
     assert!(!read_trace().contains("(MEMBARRIER_CMD_PRIVATE_EXPEDITED"));
 }
 
+#[test_host::needs(linux_6, strace)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_core_reads_only_sockets_at_which_something_has_arrived() {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").expect("the release");
-    if !has_strace() || release.starts_with("5.") {
-        return eprintln!("SKIPPED: needs strace and Linux 6.0");
-    }
     let dir = scratch();
     let trace = dir.path().join("trace");
     let brokers = Brokers::start_with(1, |spec| {

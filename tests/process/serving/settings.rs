@@ -4,7 +4,7 @@ use std::process::Command;
 
 use felix_uring::tls::{DevCa, IssueRequest};
 
-use super::{Running, fetch, has_namespaces, serve};
+use super::{Running, fetch, serve};
 use crate::support::brokers::{BROKER, Brokers, FIRST};
 use crate::support::client::{Client, refusal};
 use crate::support::command::{Ran, felix, run};
@@ -198,11 +198,9 @@ fn check_reads_the_broker_file_under_either_name() {
     assert_eq!(ran.code(), 0, "{ran:?}");
 }
 
+#[test_host::needs(userns)]
 #[test]
 fn check_knows_that_root_of_a_user_namespace_is_charged_for_locked_memory() {
-    if !has_namespaces() {
-        return;
-    }
     let script = r#"ulimit -l 1024 && exec "$0" check --queue-depth 32768"#;
     let ran = run(
         Command::new("unshare").args(["-Ur", "sh", "-c", script, BROKER]),

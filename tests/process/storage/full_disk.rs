@@ -37,11 +37,10 @@ fn record(number: usize) -> Vec<u8> {
     bytes
 }
 
+#[test_host::needs(mounts)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_is_not_reported_full_while_prewritten_segments_take_publishes() {
-    let Some(disk) = small_disk(96 << 20) else {
-        return;
-    };
+    let disk = small_disk(96 << 20);
     let mut brokers = prepare_on(&disk.at);
     brokers.start_node(0);
     let client = Client::connect(&brokers, 0).await;
@@ -63,11 +62,10 @@ async fn a_disk_is_not_reported_full_while_prewritten_segments_take_publishes() 
     within(PATIENCE, "the state full", until(&|| state() == "full")).await;
 }
 
+#[test_host::needs(mounts)]
 #[test]
 fn the_check_fails_while_no_segment_can_be_created_and_names_the_cause() {
-    let Some(disk) = small_ext4(96 << 20, &["-m", "0", "-N", "100"]) else {
-        return;
-    };
+    let disk = small_ext4(96 << 20, &["-m", "0", "-N", "100"]);
     let mut brokers = prepare_on(&disk.at);
     brokers.start_node(0);
     let admin = brokers.cluster.node(0).admin_addr().to_string();
@@ -95,11 +93,10 @@ fn the_check_fails_while_no_segment_can_be_created_and_names_the_cause() {
     expect(0, "");
 }
 
+#[test_host::needs(mounts)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_refuses_writes_and_heals() {
-    let Some(disk) = small_disk(96 << 20) else {
-        return;
-    };
+    let disk = small_disk(96 << 20);
     let mut brokers = prepare_on(&disk.at);
     // Leave 40 MiB free: enough for the segments that the broker preallocates, and for some records.
     let filler = disk.fill(40 << 20);
@@ -156,11 +153,10 @@ async fn a_full_disk_refuses_writes_and_heals() {
     assert!(report.is_clean(), "{report:?}");
 }
 
+#[test_host::needs(mounts)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_of_4096_byte_sectors_is_written_whole() {
-    let Some(disk) = small_disk(96 << 20) else {
-        return;
-    };
+    let disk = small_disk(96 << 20);
     let mut brokers = prepare_on(&disk.at);
     brokers.start_node(0);
     let token = brokers.token();
@@ -182,11 +178,10 @@ async fn a_disk_of_4096_byte_sectors_is_written_whole() {
     brokers.stop(0);
 }
 
+#[test_host::needs(mounts)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flush_that_hangs_does_not_hang_the_stop() {
-    let Some(disk) = small_disk(112 << 20) else {
-        return;
-    };
+    let disk = small_disk(112 << 20);
     let mut brokers = Brokers::prepare_with(1, |spec| {
         spec.extra_args.push("--shutdown-deadline-ms=1000".into());
     });

@@ -29,17 +29,16 @@ struct Scene {
 }
 
 impl Scene {
-    fn on(disk: Option<SmallDisk>) -> Option<Self> {
+    fn on(disk: SmallDisk) -> Self {
         Self::of_user(disk, None)
     }
 
     /// The broker is an ordinary user, and no block that it frees comes back to it.
-    fn beside_blocks_of_root() -> Option<Self> {
+    fn beside_blocks_of_root() -> Self {
         Self::of_user(small_ext4(240 << 20, &["-m", "50"]), Some(65_534))
     }
 
-    fn of_user(disk: Option<SmallDisk>, user: Option<u32>) -> Option<Self> {
-        let disk = disk?;
+    fn of_user(disk: SmallDisk, user: Option<u32>) -> Self {
         let mut brokers = prepare(1, |spec| {
             let streams = ["logs", "jobs"].map(|name| replicated(name, 1, "leader"));
             spec.streams = streams.into();
@@ -47,7 +46,7 @@ impl Scene {
                 .retain(|flag| !flag.starts_with("--reserve-bytes"));
             let flags = ["--reserve-bytes=12MiB", "--retention-grace-s=0"];
             spec.extra_args.extend(flags.map(String::from));
-        })?;
+        });
         let node = brokers.cluster.node_mut(0);
         node.set_flag("--segment-bytes", "12MiB");
         std::fs::remove_dir_all(node.data_dir()).unwrap();
@@ -63,11 +62,11 @@ impl Scene {
             stream.start_publish("jobs", &records).await;
             stream.answers.ack().await;
         });
-        Some(Self {
+        Self {
             brokers,
             runtime,
             disk,
-        })
+        }
     }
 
     /// Publishes until no prewritten segment is left whose blocks a start could release.
@@ -185,9 +184,7 @@ fn frees_space_after_restarts(kills_on_xfs: bool, free: impl Fn(&Scene)) {
         } else {
             small_disk(120 << 20)
         };
-        let Some(mut scene) = Scene::on(disk) else {
-            continue;
-        };
+        let mut scene = Scene::on(disk);
         scene.use_up_segments();
         // The first start uses up what the broker had set aside.
         for _ in 0..2 {
@@ -198,11 +195,13 @@ fn frees_space_after_restarts(kills_on_xfs: bool, free: impl Fn(&Scene)) {
     }
 }
 
+#[test_host::needs(etcd, mounts, xfs)]
 #[test]
 fn a_trim_frees_space() {
     frees_space_after_restarts(true, Scene::trim_all);
 }
 
+#[test_host::needs(etcd, mounts, xfs)]
 #[test]
 fn a_removal_frees_space() {
     frees_space_after_restarts(false, |scene| {
@@ -210,6 +209,7 @@ fn a_removal_frees_space() {
     });
 }
 
+#[test_host::needs(etcd, mounts, xfs)]
 #[test]
 fn lower_retention_frees_space() {
     frees_space_after_restarts(true, |scene| {
@@ -217,11 +217,10 @@ fn lower_retention_frees_space() {
     });
 }
 
+#[test_host::needs(etcd, mounts)]
 #[test]
 fn a_directory_of_a_release_without_the_spare_files_can_free_space() {
-    let Some(mut scene) = Scene::on(small_disk(120 << 20)) else {
-        return;
-    };
+    let mut scene = Scene::on(small_disk(120 << 20));
     scene.use_up_segments();
     scene.brokers.stop(0);
     let remove = r#"rm "$0"/data/meta.spare "$0"/data/core-log/0/reserve*.spare"#;
@@ -230,11 +229,10 @@ fn a_directory_of_a_release_without_the_spare_files_can_free_space() {
     scene.expect_space_from(Scene::trim_all);
 }
 
+#[test_host::needs(etcd, mounts)]
 #[test]
 fn a_stream_is_deleted_from_a_stopped_broker() {
-    let Some(mut scene) = Scene::on(small_disk(120 << 20)) else {
-        return;
-    };
+    let mut scene = Scene::on(small_disk(120 << 20));
     scene.use_up_segments();
     scene.brokers.stop(0);
     scene.disk.take_last_block();
@@ -248,20 +246,18 @@ fn a_stream_is_deleted_from_a_stopped_broker() {
     });
 }
 
+#[test_host::needs(etcd, mounts)]
 #[test]
 fn a_trim_frees_space_without_a_restart() {
-    let Some(scene) = Scene::on(small_disk(120 << 20)) else {
-        return;
-    };
+    let scene = Scene::on(small_disk(120 << 20));
     scene.use_up_segments();
     scene.expect_space_from(Scene::trim_all);
 }
 
+#[test_host::needs(etcd, mounts)]
 #[test]
 fn acks_are_stored_but_leave_room_for_a_trim() {
-    let Some(mut scene) = Scene::on(small_disk(120 << 20)) else {
-        return;
-    };
+    let mut scene = Scene::on(small_disk(120 << 20));
     scene.use_up_segments();
     scene.restart(true);
     let stored_acks = scene.runtime.block_on(async {
@@ -283,13 +279,12 @@ fn acks_are_stored_but_leave_room_for_a_trim() {
     scene.expect_space_from(Scene::trim_all);
 }
 
+#[test_host::needs(etcd, mounts)]
 #[test]
 fn segments_that_a_trim_leaves_half_needed_are_rewritten() {
     let ordinary = || Scene::on(small_disk(120 << 20));
     for make in [ordinary, Scene::beside_blocks_of_root] {
-        let Some(mut scene) = make() else {
-            return;
-        };
+        let mut scene = make();
         scene.publish_to_both();
         scene.restart(false);
         let stored = || scene.brokers.metric(0, "felix_storage_segment_bytes");
@@ -303,11 +298,10 @@ fn segments_that_a_trim_leaves_half_needed_are_rewritten() {
     }
 }
 
+#[test_host::needs(etcd, mounts)]
 #[test]
 fn a_trim_frees_space_after_starts_whose_released_blocks_went_to_root() {
-    let Some(mut scene) = Scene::beside_blocks_of_root() else {
-        return;
-    };
+    let mut scene = Scene::beside_blocks_of_root();
     scene.use_up_segments();
     // Each trim is a write that frees no segment.
     for offset in 1..=3 {
@@ -319,10 +313,8 @@ fn a_trim_frees_space_after_starts_whose_released_blocks_went_to_root() {
 }
 
 /// Runs `copy` in the directory above the stopped broker's `data`.
-fn frees_space_after(copy: &str, disk: Option<SmallDisk>) {
-    let Some(mut scene) = Scene::on(disk) else {
-        return;
-    };
+fn frees_space_after(copy: &str, disk: SmallDisk) {
+    let mut scene = Scene::on(disk);
     scene.brokers.stop(0);
     let script = format!(r#"cd "$0" && {copy}"#);
     did("sh", &["-c", &script, scene.disk.at.to_str().unwrap()]).unwrap();
@@ -332,12 +324,14 @@ fn frees_space_after(copy: &str, disk: Option<SmallDisk>) {
     scene.expect_freed_segments(Scene::trim_all);
 }
 
+#[test_host::needs(etcd, mounts)]
 #[test]
 fn a_trim_frees_space_after_a_sparse_copy() {
     let copy = "mv data old && cp -a --sparse=always old data && rm -r old";
     frees_space_after(copy, small_disk(120 << 20));
 }
 
+#[test_host::needs(etcd, xfs)]
 #[test]
 fn a_trim_frees_space_beside_a_copy_that_shares_blocks() {
     // The copy keeps the prewritten segments, so the disk needs as much room again.
@@ -345,11 +339,10 @@ fn a_trim_frees_space_beside_a_copy_that_shares_blocks() {
     frees_space_after(copy, small_xfs());
 }
 
+#[test_host::needs(etcd, mounts)]
 #[test]
 fn a_trim_on_a_full_disk_names_the_streams_that_hold_the_segments() {
-    let Some(scene) = Scene::on(small_disk(120 << 20)) else {
-        return;
-    };
+    let scene = Scene::on(small_disk(120 << 20));
     scene.use_up_segments();
     eventually("the largest stream in the status", || {
         let problems = scene.brokers.status(0)["problems"].to_string();

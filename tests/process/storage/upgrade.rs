@@ -2,7 +2,7 @@
 //!
 //! `tests/fixtures/README.md` says what the archives hold.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -17,7 +17,6 @@ use storage_uring::LogKind;
 
 use super::{log, stop};
 use crate::backup::peer_settings;
-use crate::etcd::harness::has_etcd;
 use crate::manage::Operator;
 use crate::support::PATIENCE;
 use crate::support::brokers::{Brokers, scratch};
@@ -39,6 +38,8 @@ struct Archive {
     has_unfinished_jobs: bool,
     /// Only `keep_for` holds the jobs 30 to 99 of the stream `queue`.
     has_work_queue: bool,
+    /// The stream `moved` was restored at new offsets, and its group `gaps` has left five jobs unfinished.
+    has_moved_stream: bool,
 }
 
 const FIRST_ON_ETCD: Archive = Archive {
@@ -48,6 +49,7 @@ const FIRST_ON_ETCD: Archive = Archive {
     has_trimmed_stream: false,
     has_unfinished_jobs: false,
     has_work_queue: false,
+    has_moved_stream: false,
 };
 const REGROUPED: Archive = Archive {
     file: "data-a9c7654-etcd-backup.tar.xz",
@@ -56,6 +58,7 @@ const REGROUPED: Archive = Archive {
     has_trimmed_stream: false,
     has_unfinished_jobs: false,
     has_work_queue: false,
+    has_moved_stream: false,
 };
 const TRIMMED: Archive = Archive {
     file: "data-3aa4971-etcd-backup-trim.tar.xz",
@@ -64,6 +67,7 @@ const TRIMMED: Archive = Archive {
     has_trimmed_stream: true,
     has_unfinished_jobs: false,
     has_work_queue: false,
+    has_moved_stream: false,
 };
 const REUSED: Archive = Archive {
     file: "data-28804aa-etcd-backup-trim-reused.tar.xz",
@@ -72,6 +76,7 @@ const REUSED: Archive = Archive {
     has_trimmed_stream: true,
     has_unfinished_jobs: false,
     has_work_queue: false,
+    has_moved_stream: false,
 };
 const CLAIMED: Archive = Archive {
     file: "data-de3f8ee-etcd-backup-trim-reused-claims.tar.xz",
@@ -80,6 +85,7 @@ const CLAIMED: Archive = Archive {
     has_trimmed_stream: true,
     has_unfinished_jobs: true,
     has_work_queue: false,
+    has_moved_stream: false,
 };
 const WITH_SPARES: Archive = Archive {
     file: "data-4429caa-etcd-backup-trim-reused-claims.tar.xz",
@@ -91,6 +97,12 @@ const WITH_QUEUE: Archive = Archive {
     cluster_id: "ec6ecf13af30ae45",
     has_work_queue: true,
     ..CLAIMED
+};
+const WITH_MOVED: Archive = Archive {
+    file: "data-0a4954c-etcd-backup-trim-reused-claims-queue-moved.tar.xz",
+    cluster_id: "6eff529f8f8dff95",
+    has_moved_stream: true,
+    ..WITH_QUEUE
 };
 
 /// Unpacks `members` of an archive, or all of it if none are named.
@@ -261,14 +273,48 @@ impl Clients {
         assert_eq!(jobs, Vec::from_iter((30..100).map(|job| job.to_string())));
     }
 
-    /// Waits until the stored claims have lapsed. They were second deliveries, which count only if they were restored.
-    async fn check_claims(&mut self) {
-        let describe = json!({"type": "group_describe", "shard": 0, "group": "readers"});
+    /// Asserts that `moved` has all its lines above offset 0, and returns the offset of the first.
+    async fn check_moved_stream(&mut self) -> u64 {
+        let read = |from: u64| json!({"type": "stream_read", "shard": 0, "from": from});
+        let answer = self.request("moved", read(0)).await;
+        let first = answer["available"].as_u64().expect("a log start offset");
+        let answer = self.request("moved", read(first)).await;
+        let records = answer["records"].as_array().expect("records").iter();
+        let lines = Vec::from_iter(records.map(|record| bytes_of(&record["payload"])));
+        assert_eq!(lines, Vec::from_iter((0..60).map(|line| line.to_string())));
+        first
+    }
+
+    /// The group `gaps` gets the four jobs that were claimed and the ten that it had not come to, and no others.
+    async fn check_gaps(&mut self) {
+        let first = self.check_moved_stream().await;
+        self.wait_for_lapsed_claims("moved", "gaps").await;
+        let poll = json!({"type": "group_poll", "shard": 0, "group": "gaps", "max_records": 60});
+        let mut lines = BTreeSet::new();
         let deadline = Instant::now() + PATIENCE;
-        while self.request(STREAM, describe.clone()).await["in_flight"] != 0 {
+        // The lapsed jobs come after their retry delay.
+        while lines.len() < 14 {
+            assert!(Instant::now() < deadline, "only {lines:?} have come");
+            let answer = self.request("moved", poll.clone()).await;
+            let records = answer["records"].as_array().expect("records").iter();
+            lines.extend(records.map(|record| record["offset"].as_u64().unwrap() - first));
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        assert_eq!(lines, [0, 10, 30, 40].into_iter().chain(50..60).collect());
+    }
+
+    async fn wait_for_lapsed_claims(&mut self, stream: &str, group: &str) {
+        let describe = json!({"type": "group_describe", "shard": 0, "group": group});
+        let deadline = Instant::now() + PATIENCE;
+        while self.request(stream, describe.clone()).await["in_flight"] != 0 {
             assert!(Instant::now() < deadline, "the claims do not lapse");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
+    }
+
+    /// Waits until the stored claims have lapsed. They were second deliveries, which count only if they were restored.
+    async fn check_claims(&mut self) {
+        self.wait_for_lapsed_claims(STREAM, "readers").await;
         let poll = json!({"type": "group_poll", "shard": 0, "group": "readers", "max_records": 1});
         let answer = self.request(STREAM, poll).await;
         let record = &answer["records"][0];
@@ -302,6 +348,9 @@ impl Clients {
         }
         if archive.has_work_queue {
             self.check_work_queue().await;
+        }
+        if archive.has_moved_stream {
+            self.check_moved_stream().await;
         }
     }
 }
@@ -400,6 +449,9 @@ async fn check_cluster_on_etcd(archive: &Archive, cores: usize) {
         if events == 700 && archive.has_unfinished_jobs {
             clients.check_claims().await;
         }
+        if events == 700 && archive.has_moved_stream {
+            clients.check_gaps().await;
+        }
         verify(&brokers, "--rate 0", 0);
         continue_backup(&brokers);
         stop(&mut brokers);
@@ -408,89 +460,98 @@ async fn check_cluster_on_etcd(archive: &Archive, cores: usize) {
     log(&brokers, "verify", 0);
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_cluster_on_etcd_opens_whole() {
-    if has_etcd() {
-        check_cluster_on_etcd(&FIRST_ON_ETCD, 1).await;
-    }
+    check_cluster_on_etcd(&FIRST_ON_ETCD, 1).await;
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_cluster_with_regrouped_segments_opens_whole() {
-    if has_etcd() {
-        check_cluster_on_etcd(&REGROUPED, 1).await;
-    }
+    check_cluster_on_etcd(&REGROUPED, 1).await;
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_cluster_of_two_cores_with_a_trim_opens_whole() {
-    if has_etcd() {
-        check_cluster_on_etcd(&TRIMMED, 2).await;
-    }
+    check_cluster_on_etcd(&TRIMMED, 2).await;
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_cluster_with_reused_segments_opens_whole() {
-    if has_etcd() {
-        check_cluster_on_etcd(&REUSED, 2).await;
-    }
+    check_cluster_on_etcd(&REUSED, 2).await;
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_cluster_with_a_dead_letter_and_claims_opens_whole() {
-    if has_etcd() {
-        check_cluster_on_etcd(&CLAIMED, 2).await;
-    }
+    check_cluster_on_etcd(&CLAIMED, 2).await;
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_cluster_with_spare_files_opens_whole() {
-    if has_etcd() {
-        check_cluster_on_etcd(&WITH_SPARES, 2).await;
-    }
+    check_cluster_on_etcd(&WITH_SPARES, 2).await;
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_cluster_with_a_work_queue_opens_whole() {
-    if has_etcd() {
-        check_cluster_on_etcd(&WITH_QUEUE, 2).await;
-    }
+    check_cluster_on_etcd(&WITH_QUEUE, 2).await;
 }
 
+#[test_host::needs(etcd)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_cluster_with_a_restored_stream_opens_whole() {
+    check_cluster_on_etcd(&WITH_MOVED, 2).await;
+}
+
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_backup_is_restored_whole() {
     check_restore(&REGROUPED).await;
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_backup_with_a_trim_is_restored_whole() {
     check_restore(&TRIMMED).await;
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_backup_made_after_a_removal_is_restored_whole() {
     check_restore(&REUSED).await;
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_backup_with_a_dead_letter_is_restored_whole() {
     check_restore(&CLAIMED).await;
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_of_release_0_6_is_restored_whole() {
     check_restore(&WITH_SPARES).await;
 }
 
+#[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_backup_with_a_work_queue_is_restored_whole() {
     check_restore(&WITH_QUEUE).await;
 }
 
+#[test_host::needs(etcd)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_backup_of_a_restored_stream_is_restored_whole() {
+    check_restore(&WITH_MOVED).await;
+}
+
 async fn check_restore(archive: &Archive) {
-    let Some(brokers) = crate::etcd::harness::start(3, |_| {}) else {
-        return;
-    };
+    let brokers = crate::etcd::harness::start(3, |_| {});
     // Every local cluster starts with these two names, and a restore overwrites none.
     for name in ["stream/t1/default/events", "cache/t1/default/primary"] {
         Operator::of(&brokers).change(&format!("remove {name} --now"));
@@ -507,5 +568,8 @@ async fn check_restore(archive: &Archive) {
     }
     let mut clients = Clients::connect(&brokers).await;
     clients.check_all_and_append(700, archive).await;
+    if archive.has_moved_stream {
+        clients.check_gaps().await;
+    }
     verify(&brokers, "--rate 0", 0);
 }
