@@ -27,7 +27,7 @@ mod peers;
 mod repair;
 mod replication;
 mod report;
-mod runs;
+mod serve_runs;
 mod settings;
 mod stall;
 mod stop;
@@ -68,7 +68,7 @@ pub struct EventLoop<H: Host> {
     isolation: IsolationDetector,
     pub must_cut: bool,
     ending: stop::Ending,
-    ended_batches: runs::EndedBatches,
+    ended_batches: serve_runs::EndedBatches,
     /// Buffers of `take_completions`.
     completions: Vec<Completion>,
     moved_logs: Vec<LogRef>,
@@ -104,7 +104,7 @@ impl<H: Host> EventLoop<H> {
             isolation: IsolationDetector::default(),
             must_cut: false,
             ending: stop::Ending::default(),
-            ended_batches: runs::EndedBatches::default(),
+            ended_batches: serve_runs::EndedBatches::default(),
             completions: Vec::new(),
             moved_logs: Vec::new(),
             housekeep_at: cx.now,

@@ -6,7 +6,7 @@
 //! waits in a backlog that cannot grow beyond the requests the other core has outstanding here. Another
 //! tenant may have filled the queue, so each of several has some places in the backlog too.
 //!
-//! Invariant INV-2: a waiter gets one reply, and a [run](super::runs)'s waiter one for each entry at most;
+//! Invariant INV-2: a waiter gets one reply, and a [run](super::run_tickets)'s waiter one for each entry at most;
 //! a request id that was used names nothing.
 
 use std::collections::VecDeque;

@@ -1,4 +1,4 @@
-//! Gathers the batches of a turn, from all connections, into [runs](super::runs) for the cores of this broker.
+//! Gathers the batches of a turn, from all connections, into [runs](super::run_tickets) for the cores of this broker.
 //!
 //! Small batches for one shard join one entry, and so share an append. A run leaves when it is full, when the turn has read
 //! its input, or before another request to its core, which must not overtake it. Nothing waits for a later turn.

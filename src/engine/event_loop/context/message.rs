@@ -28,7 +28,7 @@ use storage_uring::ReadBatch;
 use super::Failure;
 use super::event_chunk::EventChunk;
 use super::publishers::Publishers;
-use super::runs::{Run, RunReply};
+use super::run_tickets::{Run, RunReply};
 use crate::transport::{EndpointId, StrayDatagram};
 
 /// Core to core.

@@ -16,7 +16,7 @@ mod message;
 mod meters;
 mod publishers;
 mod retention;
-mod runs;
+mod run_tickets;
 mod slots;
 mod storage;
 mod streams;
@@ -57,7 +57,7 @@ pub(super) use meters::{Admission, Meter, Throttled};
 pub(super) use publishers::Publishers;
 pub use retention::shard_of;
 pub(super) use retention::{follower_bound, key_of_queue, key_of_stream};
-pub(super) use runs::{Entry, FULL_RUN_BYTES, Run, RunReply, push_growing};
+pub(super) use run_tickets::{Entry, FULL_RUN_BYTES, Run, RunReply, push_growing};
 pub(super) use slots::{Slots, slot_of};
 pub(super) use storage::{
     BackupRead, Fetch, ReadResult, Reader, StreamWrite, Writer, clip, log_name,
@@ -111,7 +111,7 @@ pub struct Context<H: Host> {
     io: storage::LogIo,
     keepers: kept::Keepers,
     retention: retention::State,
-    runs: runs::Runs,
+    runs: run_tickets::Runs,
     writers: writers::Writers,
 }
 
@@ -161,7 +161,7 @@ impl<H: Host> Context<H> {
             agreed: agreement::Agreed::new(setup.agreement, now, host.wall_us()),
             keepers: kept::Keepers::default(),
             retention: retention::State::default(),
-            runs: runs::Runs::default(),
+            runs: run_tickets::Runs::default(),
             writers: writers::Writers::default(),
             timers: timers::Timers::default(),
             meters: meters::Meters::default(),

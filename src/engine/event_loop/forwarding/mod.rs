@@ -13,7 +13,7 @@ mod counts;
 mod end;
 mod order;
 mod pending;
-mod runs;
+mod send_runs;
 mod stop;
 
 use std::collections::VecDeque;
@@ -44,7 +44,7 @@ use pending::Pending;
 
 pub(super) use body::{ForwardBody, ForwardWork, Sender};
 pub(super) use end::{Done, ForwardEnd, ForwardFailure};
-pub(super) use runs::{ForwardedBatch, RunRound};
+pub(super) use send_runs::{ForwardedBatch, RunRound};
 
 /// Rounds of housekeeping, so two to three seconds: longer than a new leader waits for its predecessor's lease to end.
 const OPENING_ROUNDS: u8 = 3;
@@ -53,8 +53,8 @@ pub(super) struct Forwards {
     admission: Admission<Unsent>,
     alarm: Alarm,
     pending: Slots<Pending>,
-    open: runs::OpenRuns,
-    runs: Slots<runs::SentRun>,
+    open: send_runs::OpenRuns,
+    runs: Slots<send_runs::SentRun>,
     orders: ForwardOrders,
     finished: VecDeque<(ForwardWork, ForwardEnd)>,
     /// Rounds of housekeeping until the shards that were opening at the last catalog count as open.
@@ -73,7 +73,7 @@ impl Forwards {
             admission: Admission::new(cx.limits.first_window_bytes),
             alarm: Alarm::default(),
             pending: Slots::default(),
-            open: runs::OpenRuns::default(),
+            open: send_runs::OpenRuns::default(),
             runs: Slots::default(),
             orders: ForwardOrders::default(),
             finished: VecDeque::new(),
@@ -86,7 +86,7 @@ impl Forwards {
 
     /// Forwards whose outcome has not been polled.
     pub(super) fn len(&self) -> usize {
-        let in_runs: usize = self.runs.values().map(runs::SentRun::unanswered).sum();
+        let in_runs: usize = self.runs.values().map(send_runs::SentRun::unanswered).sum();
         let in_runs = in_runs + self.open.entries();
         self.admission.waiting() + in_runs + self.pending.len() + self.finished.len()
     }
@@ -299,7 +299,7 @@ impl Forwards {
         }
         links.write(cx, link, stream, correlation, frame.ok());
         if let (ForwardWork::Publish(payloads, _), ForwardKind::Authorized) = (&body.work, kind)
-            && payloads.as_wire().len() <= runs::MAX_ENTRY_BYTES
+            && payloads.as_wire().len() <= send_runs::MAX_ENTRY_BYTES
         {
             links.ask_about_runs(cx, link, stream, &body.sender.credential);
         }

@@ -10,7 +10,7 @@ mod link;
 mod liveness;
 mod places;
 mod report;
-mod runs;
+mod run_frames;
 mod survey;
 mod usage;
 
@@ -38,7 +38,7 @@ use link::{Link, PROBE_BYTES, Support};
 
 pub(super) use fetches::{FetchResult, Fetcher, NoAnswer};
 pub(super) use places::LinkPlace;
-pub(super) use runs::OutgoingRun;
+pub(super) use run_frames::OutgoingRun;
 
 /// How long replication leaves a link alone that is being closed.
 const DRAINING_RETRY: Duration = Duration::from_millis(200);

@@ -1,6 +1,6 @@
 //! Forwards of peers: checked for ownership first and for their credential last ([`admit_forward`]).
 //!
-//! [`PeerStream::judge`] makes that check for every kind of forward, and for each entry of a [run](super::runs).
+//! [`PeerStream::judge`] makes that check for every kind of forward, and for each entry of a [run](super::receive_runs).
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -7,8 +7,8 @@ mod admission;
 mod batches;
 mod forwards;
 mod load;
+mod receive_runs;
 mod requests;
-mod runs;
 mod senders;
 mod stream;
 mod unrouted;
@@ -33,7 +33,7 @@ use admission::{Holder, PeerAdmission};
 use load::Load;
 use stream::{PeerStream, StreamState};
 
-pub(super) use runs::EndedPeerEntry;
+pub(super) use receive_runs::EndedPeerEntry;
 
 /// Close codes of the internal protocol's connections; for people reading a capture.
 const CLOSE_PROTOCOL_FAULT: u32 = 1;
@@ -46,7 +46,7 @@ pub(super) struct Peers {
     admission: PeerAdmission,
     load: Load,
     frames: Slots<batches::SharedFrame>,
-    runs: Slots<runs::PeerRun>,
+    runs: Slots<receive_runs::PeerRun>,
     refusal_line: Throttle,
 }
 

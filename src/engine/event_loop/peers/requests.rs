@@ -22,7 +22,7 @@ use felix_uring_protocol::wire::internal::{
     ShardRef, Text, publish_ok_frame, refusal, replicate_ok_frame,
 };
 
-use super::runs::Answered;
+use super::receive_runs::Answered;
 use super::stream::{PeerRefusal, PeerStream};
 use super::unrouted::shard_id;
 use crate::event_loop::context::{Failure, PeerRequest, Reply, Request, Response, Waiter, Work};

@@ -13,7 +13,7 @@ use felix_uring_protocol::wire::internal::{
 };
 
 use super::batches::SharedFrame;
-use super::runs::PeerRun;
+use super::receive_runs::PeerRun;
 use super::senders::KnownSenders;
 use super::{Connection, Load};
 use crate::event_loop::context::{Context, Slots, Timer, peer_code};
