@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use felix_uring_protocol::prometheus::{Labels, MetricType, Scrape};
 use http::StatusCode;
 
 use crate::Gateway;
@@ -27,31 +28,36 @@ impl Metrics {
         totals.count += 1;
         totals.time += took;
     }
-}
 
-fn heading(name: &str, kind: &str, help: &str) -> String {
-    format!("# HELP felix_gateway_{name} {help}\n# TYPE felix_gateway_{name} {kind}\n")
+    fn write(&self, scrape: &mut Scrape) {
+        let requests = self.requests.borrow();
+        let labels =
+            |(route, status): &(&str, u16)| Labels::of("operation", route).and("status", status);
+        let mut counts = scrape.metric(
+            "felix_gateway_requests_total",
+            MetricType::Counter,
+            "Requests that were answered.",
+        );
+        for (key, totals) in requests.iter() {
+            counts.sample(&labels(key), totals.count);
+        }
+        let mut times = scrape.metric(
+            "felix_gateway_request_seconds_total",
+            MetricType::Counter,
+            "The time until they were answered.",
+        );
+        for (key, totals) in requests.iter() {
+            times.sample(&labels(key), totals.time.as_secs_f64());
+        }
+    }
 }
 
 pub(crate) fn render(gateway: &Gateway) -> String {
-    let mut counts = heading("requests_total", "counter", "Requests that were answered.");
-    let mut times = heading(
-        "request_seconds_total",
-        "counter",
-        "The time until they were answered.",
-    );
-    for ((route, status), totals) in gateway.metrics.requests.borrow().iter() {
-        let labels = format!(r#"{{operation="{route}",status="{status}"}}"#);
-        counts += &format!("felix_gateway_requests_total{labels} {}\n", totals.count);
-        times += &format!(
-            "felix_gateway_request_seconds_total{labels} {}\n",
-            totals.time.as_secs_f64()
-        );
-    }
     let Gateway {
         usage, sessions, ..
     } = gateway;
-    let mut text = counts + &times;
+    let mut scrape = Scrape::default();
+    gateway.metrics.write(&mut scrape);
     for (name, value, help) in [
         (
             "connections",
@@ -89,8 +95,7 @@ pub(crate) fn render(gateway: &Gateway) -> String {
             "QUIC connections that the sessions share.",
         ),
     ] {
-        text += &heading(name, "gauge", help);
-        text += &format!("felix_gateway_{name} {value}\n");
+        scrape.gauge(&format!("felix_gateway_{name}"), help, value);
     }
-    text
+    scrape.into_text()
 }

@@ -49,6 +49,8 @@ pub mod ids;
 pub mod limits;
 pub mod permission;
 #[allow(missing_docs, reason = "not part of the documented library")]
+pub mod prometheus;
+#[allow(missing_docs, reason = "not part of the documented library")]
 pub mod stall;
 pub mod text;
 pub mod time;

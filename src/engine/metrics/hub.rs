@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
+use felix_uring_protocol::prometheus::{Labels, MetricType, Scrape};
+
 use super::cells::BUCKET_BOUNDS_US;
 use super::list::HealthMetrics;
 use super::{ControlMetrics, CoreMetrics, Kind, Sample, SampleValue};
@@ -128,13 +130,10 @@ impl MetricsHub {
             .collect()
     }
 
-    /// The text exposition format, version 0.0.4.
-    pub fn render(&self) -> String {
-        let mut out = String::with_capacity(32 << 10);
+    pub fn write_metrics(&self, scrape: &mut Scrape) {
         for column in self.columns() {
-            column.render(&mut out);
+            column.write(scrape);
         }
-        out
     }
 
     fn columns(&self) -> Vec<Column<'_>> {
@@ -152,7 +151,8 @@ pub fn reference() -> String {
     let hub = MetricsHub::with_cores(1);
     let mut text = String::from("| Metric | Type | Meaning |\n|---|---|---|\n");
     for column in hub.columns() {
-        let (name, kind, help) = (column.name, column.prometheus_type(), column.help);
+        let Column { name, help, .. } = column;
+        let kind = column.metric_type().word();
         let labels = match column.cores.first() {
             Some(SampleValue::Number(Kind::CounterPerCore | Kind::GaugePerCore, _)) => {
                 " By `core`.".to_string()
@@ -239,70 +239,59 @@ impl Column<'_> {
         totals
     }
 
-    fn prometheus_type(&self) -> &'static str {
-        match self.cores.first() {
-            Some(SampleValue::Number(Kind::Counter | Kind::CounterPerCore, _))
-            | Some(SampleValue::Family { .. }) => "counter",
-            Some(SampleValue::Number(
+    fn metric_type(&self) -> MetricType {
+        match &self.cores[0] {
+            SampleValue::Number(Kind::Counter | Kind::CounterPerCore, _)
+            | SampleValue::Family { .. } => MetricType::Counter,
+            SampleValue::Number(
                 Kind::Gauge | Kind::GaugeMax | Kind::GaugeMin | Kind::GaugePerCore,
                 _,
-            )) => "gauge",
-            Some(SampleValue::Histogram(_)) => "histogram",
-            None => "untyped",
+            ) => MetricType::Gauge,
+            SampleValue::Histogram(_) => MetricType::Histogram,
         }
     }
 
-    fn render(&self, out: &mut String) {
+    fn write(&self, scrape: &mut Scrape) {
         let name = self.name;
-        // Writing to a String cannot fail.
-        let _ = writeln!(out, "# HELP {name} {}", self.help);
-        let _ = writeln!(out, "# TYPE {name} {}", self.prometheus_type());
+        let mut metric = scrape.metric(name, self.metric_type(), self.help);
         match &self.cores[0] {
             SampleValue::Number(Kind::CounterPerCore | Kind::GaugePerCore, _) => {
-                for (core, n) in self.numbers().enumerate() {
-                    // Times are counted in microseconds.
-                    let _ = match name.ends_with("_seconds_total") {
-                        true => writeln!(out, "{name}{{core=\"{core}\"}} {}", n as f64 / 1e6),
-                        false => writeln!(out, "{name}{{core=\"{core}\"}} {n}"),
-                    };
+                for (core, number) in self.numbers().enumerate() {
+                    let labels = Labels::of("core", core);
+                    if name.ends_with("_seconds_total") {
+                        metric.sample(&labels, seconds(number));
+                    } else {
+                        metric.sample(&labels, number);
+                    }
                 }
             }
             SampleValue::Number(kind, _) => {
-                let _ = writeln!(out, "{name} {}", self.combined(*kind));
+                let number = self.combined(*kind);
+                metric.value(number);
                 if let Some(twin) = self.name_in_seconds() {
-                    let _ = writeln!(out, "# HELP {twin} {name} in seconds.");
-                    let _ = writeln!(out, "# TYPE {twin} {}", self.prometheus_type());
-                    let _ = writeln!(out, "{twin} {}", self.combined(*kind) as f64 / 1e6);
+                    let help = format!("{name} in seconds.");
+                    let metric = scrape.metric(twin, self.metric_type(), &help);
+                    metric.value(seconds(number));
                 }
             }
             SampleValue::Family { label, values, .. } => {
-                for (value, n) in values.iter().zip(self.family_sums()) {
-                    let _ = writeln!(out, "{name}{{{label}=\"{value}\"}} {n}");
+                for (value, sum) in values.iter().zip(self.family_sums()) {
+                    metric.sample(&Labels::of(label, value), sum);
                 }
             }
-            SampleValue::Histogram(_) => self.render_histogram(out),
+            SampleValue::Histogram(_) => {
+                if let Some(totals) = self.histogram() {
+                    let bounds = BUCKET_BOUNDS_US.map(seconds);
+                    metric.histogram(&bounds, &totals.counts, seconds(totals.sum_us));
+                }
+            }
         }
     }
+}
 
-    fn render_histogram(&self, out: &mut String) {
-        let Some(totals) = self.histogram() else {
-            return;
-        };
-        let name = self.name;
-        let mut below = 0u64;
-        for (bound, n) in BUCKET_BOUNDS_US.iter().zip(&totals.counts) {
-            below += n;
-            let _ = writeln!(
-                out,
-                "{name}_bucket{{le=\"{}\"}} {below}",
-                *bound as f64 / 1e6
-            );
-        }
-        let count = totals.count();
-        let _ = writeln!(out, "{name}_bucket{{le=\"+Inf\"}} {count}");
-        let _ = writeln!(out, "{name}_sum {}", totals.sum_us as f64 / 1e6);
-        let _ = writeln!(out, "{name}_count {count}");
-    }
+/// The cores count times in microseconds, and Prometheus expects seconds.
+fn seconds(microseconds: u64) -> f64 {
+    microseconds as f64 / 1e6
 }
 
 #[cfg(test)]
@@ -344,7 +333,9 @@ mod tests {
 
     #[test]
     fn rendered_text_has_each_line() {
-        let text = hub().render();
+        let mut scrape = Scrape::default();
+        hub().write_metrics(&mut scrape);
+        let text = scrape.into_text();
         for line in [
             "# TYPE felix_client_frames_received_total counter",
             "felix_client_frames_received_total 7",

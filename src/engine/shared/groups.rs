@@ -4,12 +4,12 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use felix_uring_machines::group::names::{GroupNames, Sighting};
 use felix_uring_protocol::ids::{ESCAPED, ShardId};
+use felix_uring_protocol::prometheus::{Labels, MetricType, Scrape};
 use parking_lot::Mutex;
 use percent_encoding::utf8_percent_encode;
 
@@ -205,7 +205,7 @@ impl GroupDirectory {
         self.0.lock().cores.values().cloned().collect()
     }
 
-    fn render(&self) -> String {
+    fn write_metrics(&self, scrape: &mut Scrape) {
         let cores = self.cores();
         let mut sums = BTreeMap::<_, GroupFigures>::new();
         for (stream, groups) in cores.iter().flat_map(|core| &core.figures) {
@@ -214,29 +214,40 @@ impl GroupDirectory {
             }
         }
         let groups = worst_first(Vec::from_iter(sums));
-
-        let mut lags = Family::new("felix_consumer_group_lag_records", LAG_HELP);
-        let mut ages = Family::new("felix_consumer_group_oldest_age_seconds", AGE_HELP);
-        let mut letters = Family::new("felix_consumer_group_dead_letters", LETTERS_HELP);
-        let mut unnamed = groups.len();
+        let all = groups.len();
         let labelled = groups.into_iter().map(|((stream, group), figures)| {
             let group = utf8_percent_encode(group, ESCAPED);
-            (format!("{},group=\"{group}\"", labels(stream)), figures)
+            (labels(stream).and("group", group), figures)
         });
-        for (labels, figures) in within_bounds(labelled) {
-            unnamed -= 1;
-            lags.add(&labels, figures.lag);
-            if let Some(age_s) = figures.age_s.or((figures.lag == 0).then_some(0)) {
-                ages.add(&labels, age_s);
+        let named = Vec::from_iter(within_bounds(labelled));
+
+        let mut write = |name, help, reading: fn(&GroupFigures) -> Option<u64>| {
+            let mut metric = scrape.metric(name, MetricType::Gauge, help);
+            for (labels, figures) in &named {
+                if let Some(value) = reading(figures) {
+                    metric.sample(labels, value);
+                }
             }
-            if figures.dead_letters > 0 {
-                letters.add(&labels, figures.dead_letters);
-            }
-        }
-        let unnamed_head = Family::new("felix_consumer_groups_unnamed", UNNAMED_HELP);
-        let families = [lags, ages, letters, backlogs(&cores), unnamed_head];
-        let text = String::from_iter(families.map(|family| family.text));
-        format!("{text}felix_consumer_groups_unnamed {unnamed}\n")
+        };
+        write("felix_consumer_group_lag_records", LAG_HELP, |figures| {
+            Some(figures.lag)
+        });
+        write(
+            "felix_consumer_group_oldest_age_seconds",
+            AGE_HELP,
+            |figures| figures.age_s.or((figures.lag == 0).then_some(0)),
+        );
+        write(
+            "felix_consumer_group_dead_letters",
+            LETTERS_HELP,
+            |figures| Some(figures.dead_letters).filter(|letters| *letters > 0),
+        );
+        write_backlogs(&cores, scrape);
+        scrape.gauge(
+            "felix_consumer_groups_unnamed",
+            UNNAMED_HELP,
+            all - named.len(),
+        );
     }
 }
 
@@ -262,7 +273,7 @@ fn worst_first<K>(groups: Vec<(K, GroupFigures)>) -> Vec<(K, GroupFigures)> {
     placed.into_iter().map(|(_, group)| group).collect()
 }
 
-fn backlogs(cores: &[Arc<CoreGroups>]) -> Family {
+fn write_backlogs(cores: &[Arc<CoreGroups>], scrape: &mut Scrape) {
     let mut fullest = BTreeMap::<_, u64>::new();
     for (stream, percent) in cores.iter().flat_map(|core| &core.backlog_percents) {
         let known = fullest.entry(stream).or_default();
@@ -273,20 +284,23 @@ fn backlogs(cores: &[Arc<CoreGroups>]) -> Family {
     let labelled = streams
         .into_iter()
         .map(|(stream, percent)| (labels(stream), percent));
-    let mut family = Family::new("felix_stream_backlog_percent", BACKLOG_HELP);
+    let mut metric = scrape.metric(
+        "felix_stream_backlog_percent",
+        MetricType::Gauge,
+        BACKLOG_HELP,
+    );
     for (labels, percent) in within_bounds(labelled) {
-        family.add(&labels, percent);
+        metric.sample(&labels, percent);
     }
-    family
 }
 
 /// The first series, as far as a scrape has room for their labels.
 fn within_bounds<T>(
-    series: impl Iterator<Item = (String, T)>,
-) -> impl Iterator<Item = (String, T)> {
+    series: impl Iterator<Item = (Labels, T)>,
+) -> impl Iterator<Item = (Labels, T)> {
     let mut label_bytes = 0;
     series.take(MAX_NAMED).take_while(move |(labels, _)| {
-        label_bytes += labels.len();
+        label_bytes += labels.text_bytes();
         label_bytes <= MAX_LABEL_BYTES
     })
 }
@@ -300,35 +314,19 @@ const BACKLOG_HELP: &str =
 const UNNAMED_HELP: &str =
     "Groups that these metrics leave out, because others are further behind.";
 
-/// The text of one gauge.
-struct Family {
-    name: &'static str,
-    text: String,
-}
-
-impl Family {
-    fn new(name: &'static str, help: &str) -> Self {
-        let text = format!("# HELP {name} {help}\n# TYPE {name} gauge\n");
-        Self { name, text }
-    }
-
-    fn add(&mut self, labels: &str, value: u64) {
-        // Writing to a String cannot fail.
-        let _ = writeln!(self.text, "{}{{{labels}}} {value}", self.name);
-    }
-}
-
-/// The names are percent-encoded as in commands, which makes them valid label values.
-fn labels(stream: &ShardId) -> String {
+/// The names are percent-encoded as in commands.
+fn labels(stream: &ShardId) -> Labels {
     let [tenant, namespace, stream] = stream
         .names()
         .map(|name| utf8_percent_encode(name, ESCAPED));
-    format!("tenant=\"{tenant}\",namespace=\"{namespace}\",stream=\"{stream}\"")
+    Labels::of("tenant", tenant)
+        .and("namespace", namespace)
+        .and("stream", stream)
 }
 
-/// The metrics of each group, as Prometheus text.
-pub fn render_groups(state: &SharedState) -> String {
-    state.groups.render()
+/// Adds the metrics that name groups and streams.
+pub fn write_group_metrics(state: &SharedState, scrape: &mut Scrape) {
+    state.groups.write_metrics(scrape);
 }
 
 #[cfg(test)]
@@ -355,9 +353,15 @@ mod tests {
         directory
     }
 
+    fn scraped(directory: &GroupDirectory) -> String {
+        let mut scrape = Scrape::default();
+        directory.write_metrics(&mut scrape);
+        scrape.into_text()
+    }
+
     #[test]
     fn a_scrape_sums_the_cores_and_names_the_groups_that_lag_most() {
-        let text = directory(3, (1..=1200).map(|number| format!("g{number}"))).render();
+        let text = scraped(&directory(3, (1..=1200).map(|number| format!("g{number}"))));
         assert!(text.contains("group=\"g1200\"} 3600\n"));
         assert!(text.contains("group=\"g1200\"} 2\n"));
         assert!(!text.contains("group=\"g200\""));
@@ -385,7 +389,7 @@ mod tests {
     #[test]
     fn long_and_odd_names_leave_a_scrape_small_and_valid() {
         let names = (0..1000).map(|number| format!("{number:\"<500}\n"));
-        let text = directory(1, names).render();
+        let text = scraped(&directory(1, names));
         assert!(text.len() < 600 << 10, "{} bytes", text.len());
         let mut series = text.lines().filter(|line| line.contains('{'));
         assert!(series.all(|line| line.matches('"').count() == 8));

@@ -20,7 +20,7 @@ mod writers;
 
 pub use agreement::SharedAgreement;
 pub use disk_pace::{CorePace, WriteCounts};
-pub use groups::render_groups;
+pub use groups::write_group_metrics;
 pub use process::ProcessUsage;
 pub use snapshot::{
     AcceptedPeersSnapshot, BehindSnapshot, CatalogSnapshot, CertificateConnections, CoreSnapshot,

@@ -1,5 +1,6 @@
 //! What the process has used, from the kernel.
 
+use felix_uring_protocol::prometheus::{MetricType, Scrape};
 use serde::{Deserialize, Serialize};
 
 /// CPU time and memory of this process since it started.
@@ -34,23 +35,25 @@ impl ProcessUsage {
         }
     }
 
-    /// The same values as Prometheus text, under the names every client library uses.
-    pub fn render(&self) -> String {
-        format!(
-            "# HELP process_cpu_seconds_total User and system CPU time.\n\
-             # TYPE process_cpu_seconds_total counter\n\
-             process_cpu_seconds_total {}\n\
-             # HELP process_max_resident_memory_bytes Largest resident size so far.\n\
-             # TYPE process_max_resident_memory_bytes gauge\n\
-             process_max_resident_memory_bytes {}\n\
-             # HELP process_open_fds Open file descriptors.\n\
-             # TYPE process_open_fds gauge\n\
-             process_open_fds {}\n\
-             # HELP process_threads Threads.\n\
-             # TYPE process_threads gauge\n\
-             process_threads {}\n",
-            self.cpu_s, self.max_rss_bytes, self.open_files, self.threads
-        )
+    /// Adds these values under the names that every client library of Prometheus uses.
+    pub fn write_metrics(&self, scrape: &mut Scrape) {
+        let cpu = scrape.metric(
+            "process_cpu_seconds_total",
+            MetricType::Counter,
+            "User and system CPU time.",
+        );
+        cpu.value(self.cpu_s);
+        scrape.gauge(
+            "process_max_resident_memory_bytes",
+            "Largest resident size so far.",
+            self.max_rss_bytes,
+        );
+        scrape.gauge(
+            "process_open_fds",
+            "Open file descriptors.",
+            self.open_files,
+        );
+        scrape.gauge("process_threads", "Threads.", self.threads);
     }
 }
 
@@ -67,6 +70,8 @@ mod tests {
         let usage = ProcessUsage::read();
         assert!(usage.max_rss_bytes > 64 << 10, "{usage:?}");
         assert!(usage.threads >= 1 && usage.open_files >= 1, "{usage:?}");
-        assert!(usage.render().contains("process_threads "));
+        let mut scrape = Scrape::default();
+        usage.write_metrics(&mut scrape);
+        assert!(scrape.into_text().contains("process_threads "));
     }
 }

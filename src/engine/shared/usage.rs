@@ -2,13 +2,13 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
 use std::time::Instant;
 
 use felix_uring_catalog::Quotas;
 use felix_uring_machines::MonoTime;
 use felix_uring_machines::quota::{Direction, Ledger, Totals, Use};
 use felix_uring_protocol::ids::{ShardId, TenantId};
+use felix_uring_protocol::prometheus::{Labels, MetricType, Scrape};
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
@@ -82,50 +82,53 @@ impl Sample {
 
 type Reading = fn(&Use, &Totals, &Quotas) -> Option<u64>;
 
+/// A name and its value.
+type Label = (&'static str, &'static str);
+
 /// Name after `felix_tenant_`, help, and each series with its second label.
 type Family = (
     &'static str,
     &'static str,
-    &'static [(&'static str, Reading)],
+    &'static [(Option<Label>, Reading)],
 );
 
 const FAMILIES: [Family; 7] = [
     (
         "received_bytes_total",
         "Bytes of frames read from a tenant's clients.",
-        &[("", |_, it, _| Some(it.bytes[0]))],
+        &[(None, |_, it, _| Some(it.bytes[0]))],
     ),
     (
         "sent_bytes_total",
         "Bytes of frames written to a tenant's clients.",
-        &[("", |_, it, _| Some(it.bytes[1]))],
+        &[(None, |_, it, _| Some(it.bytes[1]))],
     ),
     (
         "connections",
         "Client connections of a tenant.",
-        &[("", |it, _, _| Some(it.connections))],
+        &[(None, |it, _, _| Some(it.connections))],
     ),
     (
         "stored_bytes",
         "Bytes in the shards of a tenant that this broker leads.",
-        &[("", |it, _, _| Some(it.stored_bytes))],
+        &[(None, |it, _, _| Some(it.stored_bytes))],
     ),
     (
         "throttled_total",
         "Times that a request or a subscription waited for a tenant's rate.",
         &[
-            (",direction=\"in\"", |_, it, _| Some(it.throttled[0])),
-            (",direction=\"out\"", |_, it, _| Some(it.throttled[1])),
+            (Some(("direction", "in")), |_, it, _| Some(it.throttled[0])),
+            (Some(("direction", "out")), |_, it, _| Some(it.throttled[1])),
         ],
     ),
     (
         "refused_total",
         "Writes and streams refused for a tenant's quota.",
         &[
-            (",quota=\"stored_bytes\"", |_, it, _| {
+            (Some(("quota", "stored_bytes")), |_, it, _| {
                 Some(it.writes_refused)
             }),
-            (",quota=\"connections\"", |_, it, _| {
+            (Some(("quota", "connections")), |_, it, _| {
                 Some(it.connections_refused)
             }),
         ],
@@ -134,10 +137,14 @@ const FAMILIES: [Family; 7] = [
         "quota",
         "A tenant's quotas for the whole cluster.",
         &[
-            (",quota=\"in_bytes_per_s\"", |_, _, it| it.in_bytes_per_s),
-            (",quota=\"out_bytes_per_s\"", |_, _, it| it.out_bytes_per_s),
-            (",quota=\"stored_bytes\"", |_, _, it| it.stored_bytes),
-            (",quota=\"connections\"", |_, _, it| it.connections),
+            (Some(("quota", "in_bytes_per_s")), |_, _, it| {
+                it.in_bytes_per_s
+            }),
+            (Some(("quota", "out_bytes_per_s")), |_, _, it| {
+                it.out_bytes_per_s
+            }),
+            (Some(("quota", "stored_bytes")), |_, _, it| it.stored_bytes),
+            (Some(("quota", "connections")), |_, _, it| it.connections),
         ],
     ),
 ];
@@ -151,28 +158,30 @@ impl Usage {
         self.samples.lock()
     }
 
-    /// Prometheus text.
-    pub fn render(&self) -> String {
+    pub fn write_metrics(&self, scrape: &mut Scrape) {
         let rows = self.ledger().labelled();
-        let mut text = String::new();
         for (name, help, series) in FAMILIES {
             let kind = if name.ends_with("_total") {
-                "counter"
+                MetricType::Counter
             } else {
-                "gauge"
+                MetricType::Gauge
             };
             let name = format!("felix_tenant_{name}");
-            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
+            let mut metric = scrape.metric(&name, kind, help);
             for (tenant, used, totals, quotas) in &rows {
                 let tenant = label(tenant.as_ref());
-                for (labels, value) in series {
-                    if let Some(value) = value(used, totals, quotas) {
-                        let _ = writeln!(text, "{name}{{tenant=\"{tenant}\"{labels}}} {value}");
+                for (second_label, reading) in series {
+                    let Some(value) = reading(used, totals, quotas) else {
+                        continue;
+                    };
+                    let mut labels = Labels::of("tenant", &tenant);
+                    if let Some((name, value)) = second_label {
+                        labels = labels.and(name, value);
                     }
+                    metric.sample(&labels, value);
                 }
             }
         }
-        text
     }
 
     /// The object `/usage` answers with. `None` until each of the `cores` has taken its sample.
@@ -218,7 +227,7 @@ impl Usage {
     }
 }
 
-/// The tenant's name, percent-encoded as in commands. That is a valid label value, and cannot collide with `(others)`.
+/// The tenant's name, percent-encoded as in commands, so that it cannot collide with `(others)`.
 fn label(tenant: Option<&TenantId>) -> String {
     let escaped = |it: &TenantId| {
         percent_encoding::utf8_percent_encode(it.as_str(), felix_uring_protocol::ids::ESCAPED)

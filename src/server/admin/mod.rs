@@ -13,6 +13,7 @@
 mod client;
 mod guard;
 pub mod health;
+mod metrics;
 mod routes;
 mod server;
 

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use felix_uring_catalog::RouteTable;
-use felix_uring_catalog::etcd::health::CAUSES;
 use felix_uring_engine::shared::backlog::BacklogQuestion;
 use felix_uring_machines::backup::CatalogDigests;
 use felix_uring_protocol::ids::Name;
@@ -13,7 +12,7 @@ use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode};
 use serde_json::json;
 
-use super::{CatchUpVerdict, ProcessUsage, Readiness, SharedState, health};
+use super::{CatchUpVerdict, Readiness, SharedState, health, metrics};
 
 const CORES_ASKED: &str = "the cores have been asked; ask again in a second\n";
 const VERDICT_POLL: Duration = Duration::from_millis(50);
@@ -60,7 +59,7 @@ pub(super) fn answer(path: &str, state: &SharedState) -> Response<String> {
                 "this broker has no catalog from etcd\n",
             ),
         },
-        "/metrics" => response(StatusCode::OK, PROMETHEUS_TEXT, metrics_text(state)),
+        "/metrics" => response(StatusCode::OK, PROMETHEUS_TEXT, metrics::text(state)),
         _ => text(
             StatusCode::NOT_FOUND,
             "not found; there is /live, /ready, /caught-up, /status, /lag, /shards, /sizes, /usage, \
@@ -169,91 +168,6 @@ pub(super) async fn caught_up(state: &SharedState) -> Response<String> {
     let body =
         json!({ "caught_up": has_passed, "reasons": verdict.reasons, "skipped": verdict.skipped });
     json(status, &body)
-}
-
-fn metrics_text(state: &SharedState) -> String {
-    let info = state.info();
-    let ready = u8::from(state.readiness() == Readiness::Ready);
-    let mut text = format!(
-        "# HELP felix_build_info The running program.\n\
-         # TYPE felix_build_info gauge\n\
-         felix_build_info{{node_id=\"{}\",version=\"{}\"}} 1\n\
-         # HELP felix_ready 1 while the broker takes work.\n\
-         # TYPE felix_ready gauge\n\
-         felix_ready {ready}\n",
-        info.node_id, info.version
-    );
-    text.push_str(&problems_text(state));
-    text.push_str(&key_sources_text(state));
-    text.push_str(&expiry_text(state));
-    text.push_str(&stalls_text(state));
-    text.push_str(&ProcessUsage::read().render());
-    text.push_str(&state.metrics().render());
-    text.push_str(&state.usage.render());
-    text.push_str(&felix_uring_engine::shared::render_groups(state));
-    text
-}
-
-fn key_sources_text(state: &SharedState) -> String {
-    let troubles = health::key_troubles(state);
-    let ageing = troubles.iter().filter(|source| source.serves_s > 0).count();
-    format!(
-        "# HELP felix_key_sources_without_keys Issuers and key URLs of which this broker has no usable key.\n\
-         # TYPE felix_key_sources_without_keys gauge\n\
-         felix_key_sources_without_keys {}\n\
-         # HELP felix_key_sources_ageing Issuers and key URLs whose keys are over an hour old and cannot be renewed.\n\
-         # TYPE felix_key_sources_ageing gauge\n\
-         felix_key_sources_ageing {ageing}\n",
-        troubles.len() - ageing
-    )
-}
-
-fn problems_text(state: &SharedState) -> String {
-    let own = health::own_problems(&health::own_status(state)).len();
-    let cluster = state.attention().unwrap_or_default();
-    let mut text = format!(
-        "# HELP felix_problems What `status --check` finds here; 0 when it passes.\n\
-         # TYPE felix_problems gauge\n\
-         felix_problems {}\n\
-         # HELP felix_cluster_problems What needs attention by the catalog on etcd.\n\
-         # TYPE felix_cluster_problems gauge\n",
-        own + cluster.len()
-    );
-    for cause in CAUSES {
-        let count = cluster.iter().filter(|it| it.cause == cause).count();
-        text.push_str(&format!(
-            "felix_cluster_problems{{cause=\"{cause}\"}} {count}\n"
-        ));
-    }
-    text
-}
-
-fn stalls_text(state: &SharedState) -> String {
-    const AGE: &str = "felix_storage_oldest_write_seconds";
-    const STALLED: &str = "felix_storage_stalled_cores";
-    let stalled = state.paces().iter().filter(|it| it.is_stalled()).count();
-    let mut text = format!(
-        "# HELP {STALLED} Cores whose disk is stalled.\n\
-         # TYPE {STALLED} gauge\n\
-         {STALLED} {stalled}\n\
-         # HELP {AGE} Age of the oldest unfinished write to the core's disk.\n\
-         # TYPE {AGE} gauge\n"
-    );
-    for (core, pace) in state.paces().iter().enumerate() {
-        let age_s = pace.oldest_write().as_secs_f64();
-        text.push_str(&format!("{AGE}{{core=\"{core}\"}} {age_s}\n"));
-    }
-    text
-}
-
-fn expiry_text(state: &SharedState) -> String {
-    const NAME: &str = "felix_tls_certificate_expiry_seconds";
-    let mut text =
-        format!("# HELP {NAME} Seconds until the certificate expires.\n# TYPE {NAME} gauge\n");
-    for (used_for, left_s) in state.certificate_expiry() {
-        text.push_str(&format!("{NAME}{{use=\"{used_for}\"}} {left_s}\n"));
-    }
-    text
 }
 
 pub(super) fn method_not_allowed() -> Response<String> {
