@@ -32,8 +32,6 @@
 
 #![warn(missing_docs, unreachable_pub)]
 
-mod gateway_command;
-
 #[doc(inline)]
 pub use felix_uring_catalog::auth;
 #[doc(inline)]
@@ -48,12 +46,8 @@ pub mod cli {
     use std::ffi::OsString;
     use std::process::ExitCode;
 
-    pub use felix_uring_cli::{CommandError, Exit};
-
-    use crate::gateway_command::GatewayCommand;
-
-    /// The definition of all commands.
-    pub type Cli = felix_uring_cli::Cli<GatewayCommand>;
+    pub use felix_uring_cli::Cli;
+    pub use felix_uring_protocol::exit::{CommandError, Exit};
 
     /// Runs the program with these arguments, the first being its own name.
     pub fn run<I, T>(args: I) -> ExitCode

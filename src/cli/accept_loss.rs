@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use felix_uring_machines::replication::types::logs_of;
+use felix_uring_protocol::exit::{CommandError, Exit};
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::wire::internal::{FetchAnswer, FetchForm, ReplicaLog};
 use felix_uring_server::config::PeerArgs;
 
-use super::exit::{CommandError, Exit};
 use super::manage::seconds;
 use super::remote::cluster::Cluster;
 use super::remote::link::LogAt;

@@ -15,15 +15,14 @@ use felix_uring_catalog::queue::queue_of;
 use felix_uring_catalog::transition::{faults, shard_fault};
 use felix_uring_catalog::{Catalog, CatalogErrors, CatalogFile, Consistency};
 use felix_uring_machines::MonoTime;
+use felix_uring_protocol::exit::{CommandError, Exit, output_error};
 use felix_uring_server::lifecycle::disks::Disks;
 use felix_uring_server::lifecycle::identity::{files, inspect};
+use felix_uring_server::program::ActingAs;
 
-use super::exit::{CommandError, Exit, output_error};
 use super::manage::queue::released_groups;
 use super::manage::retention::{deletions, limits_of};
 use super::manage::{access, describe_quotas};
-use super::owner::ActingAs;
-use super::serve::command_error;
 
 #[derive(Debug, Args)]
 pub(super) struct CatalogArgs {
@@ -174,9 +173,7 @@ fn in_force(from: &Path) -> Result<InForce, CommandError> {
     if !from.is_dir() {
         return Ok(InForce::File(load(from)?.catalog));
     }
-    let identity = Disks::around(from)
-        .and_then(|disks| files::read_identity(disks.main()))
-        .map_err(command_error)?;
+    let identity = Disks::around(from).and_then(|disks| files::read_identity(disks.main()))?;
     let joined = identity
         .filter(|known| known.joined)
         .map(|known| InForce::Directory(known.into()));
@@ -316,9 +313,9 @@ fn write_pins(edit: &Edit, lines: &mut Vec<String>) -> Result<(), CommandError> 
 }
 
 fn accept(args: &Accept, lines: &mut Vec<String>) -> Result<(), CommandError> {
-    let disks = Disks::around(&args.data_dir).map_err(command_error)?;
+    let disks = Disks::around(&args.data_dir)?;
     let (dir, catalog) = (disks.main(), load(&args.file)?.catalog);
-    let (identity, stored) = inspect(dir, &catalog).map_err(command_error)?;
+    let (identity, stored) = inspect(dir, &catalog)?;
     let node = args
         .node_id
         .clone()

@@ -5,11 +5,11 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
+use felix_uring_protocol::exit::{CommandError, Exit, output_error};
 use felix_uring_protocol::ids::NodeId;
 use felix_uring_server::local_cluster::{Authority, PkiError, open_or_create_signing_key};
 use serde_json::json;
 
-use super::exit::{CommandError, Exit, output_error};
 use crate::status::items;
 
 #[derive(Debug, Args)]

@@ -5,6 +5,7 @@ use std::io::Write;
 use clap::Args;
 use felix_uring_catalog::HostPort;
 use felix_uring_catalog::etcd::view::View;
+use felix_uring_protocol::exit::{CommandError, Exit, output_error};
 use felix_uring_server::config::{self, Config, HostArgs, Loaded, ServeArgs};
 use felix_uring_server::deployment;
 use felix_uring_server::lifecycle::{identity, preflight_report};
@@ -12,7 +13,6 @@ use felix_uring_server::preflight::{self, PreflightReport};
 use felix_uring_server::tls::served::{ClientTrust, ServedCertificate};
 
 use super::client_trust::TrustArgs;
-use super::exit::{CommandError, Exit, output_error};
 use super::manage::client_ports;
 use super::remote::link::Dialler;
 

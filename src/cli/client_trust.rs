@@ -3,9 +3,8 @@
 use std::path::Path;
 
 use clap::Args;
+use felix_uring_protocol::exit::CommandError;
 use felix_uring_server::tls::served::ClientTrust;
-
-use crate::exit::CommandError;
 
 /// A wait goes on this long although [`ClientTrust::fits_none`], because brokers look for renewed certificates every 30 s.
 pub(crate) const RENEWAL_PATIENCE: std::time::Duration = std::time::Duration::from_secs(35);

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use felix_uring_protocol::exit::{CommandError, Exit, output_error};
 use felix_uring_protocol::units::time_flag;
 use felix_uring_server::local_cluster::{
     BrokerProgram, CACHE, Cluster, ClusterError, ClusterSpec, EtcdSpec, NAMESPACE, NodeExit,
@@ -15,7 +16,6 @@ use felix_uring_server::local_cluster::{
 };
 use serde_json::Value;
 
-use super::exit::{CommandError, Exit, output_error};
 use super::local_gateway::{LocalGateway, client_addrs};
 use super::status::fill;
 use crate::status::items;
@@ -133,7 +133,7 @@ pub(super) fn run(args: &ClusterArgs, out: &mut dyn Write) -> Result<Exit, Comma
     let env = write_env(&cluster, &token, &gateway.url)
         .map_err(|error| CommandError::failed(format!("{}/env: {error}", args.dir.display())))?;
     report["env"] = env.into();
-    super::private::restrict_output_file();
+    felix_uring_server::program::restrict_output_file();
     if args.json {
         writeln!(out, "{report}").map_err(output_error)?;
     } else {

@@ -6,11 +6,10 @@
 use std::io::{BufRead, BufReader, Read, Write};
 
 use clap::{Args, Subcommand, ValueEnum};
+use felix_uring_protocol::exit::{CommandError, Exit, output_error};
 use felix_uring_protocol::limits::MAX_INTERNAL_BODY_BYTES;
 use felix_uring_protocol::wire;
 use serde_json::{Value, json};
-
-use super::exit::{CommandError, Exit, output_error};
 
 /// The longest line handled: the largest frame in hex, and room for the JSON around it.
 const MAX_LINE_BYTES: usize = 2 * MAX_INTERNAL_BODY_BYTES as usize + (4 << 20);

@@ -3,9 +3,8 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::exit::CommandError;
 use felix_uring_server::local_cluster::{ChildProcess, ChildSpec, Cluster, free_ports};
-
-use crate::exit::CommandError;
 
 const START_STEP: Duration = Duration::from_millis(5);
 /// For the requests in flight. After it the gateway is killed, which loses nothing that was acknowledged.

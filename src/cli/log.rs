@@ -13,18 +13,16 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand, ValueEnum};
+use felix_uring_protocol::exit::{CommandError, Exit, output_error};
 use felix_uring_server::dump::{Show, write_record};
 use felix_uring_server::lifecycle::disks::Disks;
+use felix_uring_server::program::ActingAs;
 use serde::Serialize;
 use serde_json::json;
 use storage_uring::datadir::{Layout, Meta};
 use storage_uring::offline::{GroupView, OfflineLog, Reader, SegmentView};
 use storage_uring::recovery::{CoreVerdict, Damage, SettleStep};
 use storage_uring::{ReadError, RecoveryProgress, RecoveryReport, StorageError};
-
-use super::exit::{CommandError, Exit, output_error};
-use super::owner::ActingAs;
-use super::serve::command_error;
 
 /// Payload bytes read at once.
 const BATCH_BYTES: usize = 256 << 10;
@@ -166,7 +164,7 @@ pub(super) fn run(args: &LogArgs, out: &mut dyn Write) -> Result<Exit, CommandEr
 }
 
 fn check_data_dir(dir: &Path) -> Result<Disks, CommandError> {
-    let disks = Disks::around(dir).map_err(command_error)?;
+    let disks = Disks::around(dir)?;
     let meta = || Meta::read(&Layout::new(disks.main())).map_err(storage_error);
     let fault = if !dir.is_dir() {
         "is not a directory"
@@ -202,7 +200,7 @@ fn open(dir: &Path) -> Result<Reader, CommandError> {
 fn storage_error(error: StorageError) -> CommandError {
     match error {
         StorageError::Config(_) => CommandError::usage(error),
-        other => command_error(felix_uring_server::lifecycle::recover::storage_error(other)),
+        other => CommandError::from(felix_uring_server::lifecycle::recover::storage_error(other)),
     }
 }
 

@@ -8,6 +8,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use felix_uring_protocol::exit::{CommandError, Exit, output_error};
 use felix_uring_protocol::units::{parse_duration, time_flag};
 use felix_uring_server::admin::health::problems;
 use felix_uring_server::admin::{AdminClient, BrokerStatus, HttpError, HttpResponse};
@@ -18,7 +19,6 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::client_trust::{FITS_NONE, RENEWAL_PATIENCE, TrustArgs};
-use super::exit::{CommandError, Exit, output_error};
 use page::{caught_up_text, lag_text, ready_text, status_text};
 pub(super) use page::{fill, items, shard_name, table};
 

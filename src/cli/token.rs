@@ -8,12 +8,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
 use felix_uring_catalog::auth::{AuthError, MintError, MintRequest, SigningKey, mint};
+use felix_uring_protocol::exit::{CommandError, Exit, output_error};
 use felix_uring_protocol::ids::TenantId;
-use felix_uring_protocol::text::without_byte_order_mark;
 use felix_uring_server::local_cluster::data_permissions;
 use serde_json::json;
-
-use super::exit::{CommandError, Exit, output_error};
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
@@ -110,7 +108,7 @@ fn print_new(args: &MintArgs, out: &mut dyn Write) -> Result<Exit, CommandError>
     } else {
         token
     };
-    super::private::restrict_output_file();
+    felix_uring_server::program::restrict_output_file();
     writeln!(out, "{line}").map_err(output_error)?;
     Ok(Exit::Done)
 }
@@ -121,13 +119,6 @@ fn parse_tenant(text: &str) -> Result<String, String> {
         Ok(_) => Ok(text.to_owned()),
         Err(why) => Err(format!("{why}; name a tenant of the catalog")),
     }
-}
-
-/// A token as it is pasted, or read from a file.
-pub(super) fn credential(text: &str) -> Result<felix_uring_catalog::auth::Credential, String> {
-    let text = without_byte_order_mark(text).trim();
-    not_empty(text.strip_prefix("Bearer ").unwrap_or(text))
-        .map(|it| felix_uring_catalog::auth::Credential::new(&it))
 }
 
 fn not_empty(text: &str) -> Result<String, String> {

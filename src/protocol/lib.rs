@@ -41,6 +41,8 @@ macro_rules! named_enum {
     };
 }
 
+#[allow(missing_docs, reason = "not part of the documented library")]
+pub mod exit;
 pub mod first_offsets;
 pub mod hash;
 pub mod home;

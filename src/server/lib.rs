@@ -16,6 +16,7 @@ pub mod lifecycle;
 pub mod local_cluster;
 pub mod logging;
 pub mod preflight;
+pub mod program;
 pub mod quic;
 pub mod race;
 #[warn(missing_docs)]

@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStringExt;
 
 use clap::{Args, Subcommand};
 use felix_uring_client::{CacheKey, Client, Fault, Written};
+use felix_uring_protocol::exit::output_error;
 use felix_uring_protocol::ids::ShardKind;
 use felix_uring_protocol::wire::client::Blob;
 use felix_uring_protocol::wire::client::messages::CacheCondition;
@@ -16,7 +17,6 @@ use super::client::{ClientArgs, lookup_error};
 use super::lines::read_whole;
 use super::print::{Format, escaped};
 use super::{CommandError, Exit, Name, Result, name_of};
-use crate::exit::output_error;
 
 pub(super) const HELP: &str = "Examples:\n  \
     felix-uring cache put cache/t1/default/primary greeting hello --ttl 10m\n  \

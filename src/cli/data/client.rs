@@ -1,7 +1,6 @@
 //! The flags with which a command connects, and the exit statuses of what goes wrong then.
 
-use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,8 +8,7 @@ use clap::Args;
 use felix_uring_catalog::HostPort;
 use felix_uring_catalog::auth::Credential;
 use felix_uring_client::{Client, Dialler, Fault, Login, Pool, each_shard};
-use felix_uring_protocol::limits::MAX_CREDENTIAL_BYTES;
-use felix_uring_protocol::wire::client::ErrorCode;
+use felix_uring_server::program::{parse_token, read_token};
 use felix_uring_server::tls::CLIENT_ALPN;
 use felix_uring_server::tls::admin::{client_config, system_client_config};
 
@@ -23,7 +21,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 // The variables are those of felixctl.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Connection")]
-pub struct BrokerArgs {
+pub(crate) struct BrokerArgs {
     /// The client ports of one or more brokers, with commas between them
     #[arg(long, env = "FELIX_BROKERS", value_name = "HOST:PORT", value_delimiter = ',', value_parser = |it: &str| HostPort::parse(it.trim()))]
     pub addr: Vec<HostPort>,
@@ -36,7 +34,7 @@ pub struct BrokerArgs {
 }
 
 impl BrokerArgs {
-    pub fn dialler(&self) -> Result<Dialler> {
+    pub(crate) fn dialler(&self) -> Result<Dialler> {
         let tls = self
             .ca
             .as_deref()
@@ -58,7 +56,7 @@ pub(super) struct ClientArgs {
     #[command(flatten)]
     brokers: BrokerArgs,
     /// A token of the tenant. Other users of this host can see a flag, so prefer the variable
-    #[arg(long, env = "FELIX_AUTH_TOKEN", hide_env_values = true, value_parser = crate::token::credential)]
+    #[arg(long, env = "FELIX_AUTH_TOKEN", hide_env_values = true, value_parser = parse_token)]
     token: Option<Credential>,
     /// A file with the token, in place of --token. It is read again while the command runs
     #[arg(long, value_name = "FILE")]
@@ -114,54 +112,6 @@ impl ClientArgs {
             &self.brokers.addr,
             timeout,
         ))
-    }
-}
-
-/// The token in the file of `--token-file`.
-pub fn read_token(path: &Path) -> Result<Credential> {
-    let mut text = String::new();
-    std::fs::File::open(path)
-        .and_then(|file| {
-            file.take(2 * MAX_CREDENTIAL_BYTES as u64)
-                .read_to_string(&mut text)
-        })
-        .map_err(|error| error.to_string())
-        .and_then(|_| crate::token::credential(&text))
-        .map_err(|why| CommandError::usage(format!("--token-file {}: {why}", path.display())))
-}
-
-impl From<CommandError> for Fault {
-    fn from(error: CommandError) -> Self {
-        Self::Fatal(Arc::new(error))
-    }
-}
-
-impl From<Fault> for CommandError {
-    fn from(fault: Fault) -> Self {
-        if fault.is_about_token() || fault.has_code(ErrorCode::Forbidden) {
-            return Self::new(
-                Exit::Refused,
-                format!("{fault}; see `felix-uring token inspect`"),
-            );
-        }
-        let exit = match &fault {
-            Fault::Lost(_) | Fault::Moved(_) | Fault::Unknown(_) => Exit::Unreachable,
-            // A quota or a full disk is an answer, not an outage.
-            Fault::Refused(_) if fault.has_code(ErrorCode::Overloaded) => Exit::Failed,
-            Fault::Refused(_) if fault.is_transient() => Exit::Unreachable,
-            Fault::Untrusted(_) => Exit::Refused,
-            Fault::Missing(_) | Fault::Invalid(_) => Exit::Usage,
-
-            Fault::Refused(_)
-            | Fault::OutOfRange(_)
-            | Fault::Deleted(_)
-            | Fault::UnknownProducer
-            | Fault::Unsupported => Exit::Failed,
-            Fault::Fatal(error) => error
-                .downcast_ref::<Self>()
-                .map_or(Exit::Failed, |own| own.exit),
-        };
-        Self::new(exit, fault)
     }
 }
 

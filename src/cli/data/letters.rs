@@ -5,6 +5,7 @@ use std::io::Write;
 
 use clap::{ArgGroup, Args};
 use felix_uring_client::{Client, Connection, Fault, Lookup, Outage, Record, request};
+use felix_uring_protocol::exit::output_error;
 use felix_uring_protocol::wire::client::ErrorCode;
 use felix_uring_protocol::wire::client::messages::{
     CacheOk, GroupDeadLetterList, GroupDeadLetters, GroupDiscard, GroupRedrive, GroupSkip,
@@ -18,7 +19,6 @@ use super::group::{Named, count_redriven, describe};
 use super::print::{Format, escaped};
 use super::target::{Consent, Output};
 use super::{CommandError, Result};
-use crate::exit::output_error;
 
 /// Records that are read at once. Each may have 11 MiB.
 const PARALLEL_READS: usize = 16;

@@ -12,7 +12,6 @@ mod members;
 mod print;
 mod printer;
 mod publish;
-pub mod signals;
 mod target;
 mod trim;
 mod worker;
@@ -20,11 +19,13 @@ mod worker;
 use std::io::Write;
 
 use clap::Subcommand;
+use felix_uring_client::start_quic_thread;
+use felix_uring_protocol::exit::{CommandError, Exit};
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardKind;
+use felix_uring_server::program::signals;
 
-use super::exit::{CommandError, Exit};
-pub use client::{BrokerArgs, read_token};
+pub(crate) use client::BrokerArgs;
 
 type Result<T> = std::result::Result<T, CommandError>;
 
@@ -49,16 +50,7 @@ pub(super) enum Command {
 
 pub(super) fn run(command: &Command, out: &mut dyn Write) -> Result<Exit> {
     signals::end_first_process()?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(CommandError::failed)?;
-    let handle = runtime.handle().clone();
-    // QUIC has a thread of its own, so that connections stay alive while a pager or a prompt blocks this one.
-    let thread = std::thread::Builder::new().name("quic".into());
-    thread
-        .spawn(move || runtime.block_on(std::future::pending::<()>()))
-        .map_err(CommandError::failed)?;
+    let handle = start_quic_thread().map_err(CommandError::failed)?;
     handle.block_on(async {
         match command {
             Command::Publish(args) => args.run(out).await,

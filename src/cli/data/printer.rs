@@ -3,11 +3,11 @@
 use std::io::Write;
 
 use felix_uring_client::{Client, Reader, Record, Start, each_shard};
+use felix_uring_protocol::exit::output_error;
 
 use super::consume::Consume;
 use super::print::Format;
 use super::{CommandError, Exit, Result};
-use crate::exit::output_error;
 
 struct Printer<'a> {
     out: &'a mut dyn Write,

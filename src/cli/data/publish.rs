@@ -11,14 +11,15 @@ use std::path::PathBuf;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use felix_uring_client::{Client, Layout, Parcel, Producer, Unstored};
+use felix_uring_protocol::exit::output_error;
+use felix_uring_server::program::signals;
 use futures_util::future::{join, join_all};
 use serde_json::json;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
 
 use super::client::ClientArgs;
 use super::lines::{Batch, Keys, READ_BYTES, Splitter, add_lines, read_whole};
-use super::{CommandError, Name, Result, signals, stream_name};
-use crate::exit::output_error;
+use super::{CommandError, Name, Result, stream_name};
 
 pub(super) const HELP: &str = "Examples:\n  \
     echo hello | felix-uring publish stream/t1/default/events\n  \

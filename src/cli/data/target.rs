@@ -5,11 +5,11 @@ use std::io::Write;
 
 use clap::Args;
 use felix_uring_client::Client;
+use felix_uring_protocol::exit::output_error;
 use serde_json::{Value, json};
 
 use super::client::ClientArgs;
 use super::{CommandError, Exit, Name, Result, stream_name};
-use crate::exit::output_error;
 use crate::manage::{announce, ask, note_dry_run};
 use crate::status::table;
 

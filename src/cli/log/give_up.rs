@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::{ArgGroup, Args, ValueEnum};
 use felix_uring_catalog::etcd::view::View;
 use felix_uring_engine::event_loop::shard_of;
+use felix_uring_protocol::exit::{CommandError, Exit, output_error};
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_server::lifecycle::identity::membership;
 use storage_uring::offline::{Editor, Keep, Reader};
@@ -15,8 +16,6 @@ use storage_uring::{LogKind, LogName, StorageError};
 
 use super::next_offset::Placement;
 use super::{MAX_THREADS, check_data_dir, damage_line, open, storage_error, title};
-use crate::exit::{CommandError, Exit, output_error};
-use crate::serve::command_error;
 
 const DISOWN_SHARDS_PLAN: &str = "A deleted replica of a shard that has others is not in sync and does not lead until it has caught up.\n\
     All other shards are unaffected.";
@@ -108,7 +107,7 @@ impl Disown {
     /// For a loss in these logs, or in any.
     fn for_loss(target: &Target, logs: Option<&[(LogName, u64)]>) -> Result<Self, CommandError> {
         let remembered = membership::read_remembered(check_data_dir(&target.dir)?.main());
-        let Some(remembered) = remembered.map_err(command_error)? else {
+        let Some(remembered) = remembered? else {
             return Ok(Self::Nothing);
         };
         let view = View::of(&remembered.snapshot);
@@ -133,7 +132,7 @@ impl Disown {
         match self {
             Self::Nothing => Ok(()),
             Self::Shards(mut shards) => {
-                shards.extend(membership::read_disowned_shards(dir).map_err(command_error)?);
+                shards.extend(membership::read_disowned_shards(dir)?);
                 membership::disown_shards(dir, &shards)
             }
             Self::Directory => membership::disown(dir),
@@ -174,7 +173,7 @@ fn finish(
     let outcome = match editor {
         Some(editor) => {
             let changed = change(editor).map_err(storage_error);
-            changed.and(disks.copy_meta().map_err(command_error))?;
+            changed.and(disks.copy_meta().map_err(CommandError::from))?;
             "done"
         }
         None => "nothing was changed; --yes does it",

@@ -8,14 +8,12 @@ use felix_uring_catalog::etcd::view::View;
 use felix_uring_catalog::guard::Identity;
 use felix_uring_engine::event_loop::shard_of;
 use felix_uring_machines::backup::start_after_deletion;
+use felix_uring_protocol::exit::CommandError;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_server::lifecycle::identity::{files, membership};
 use storage_uring::LogName;
 use storage_uring::offline::OfflineLog;
-
-use crate::exit::CommandError;
-use crate::serve::command_error;
 
 /// What a data directory remembers of its last catalog.
 pub(super) struct Placement {
@@ -36,9 +34,9 @@ enum Fate {
 
 impl Placement {
     pub(super) fn read(dir: &Path) -> Result<Self, CommandError> {
-        let remembered = membership::read_remembered(dir).map_err(command_error)?;
+        let remembered = membership::read_remembered(dir)?;
         Ok(Self {
-            identity: files::read_identity(dir).map_err(command_error)?,
+            identity: files::read_identity(dir)?,
             view: remembered.map(|remembered| View::of(&remembered.snapshot)),
         })
     }

@@ -4,11 +4,9 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
+use felix_uring_protocol::exit::{CommandError, Exit, output_error};
 use felix_uring_server::lifecycle::disks::Disks;
-
-use crate::exit::{CommandError, Exit, output_error};
-use crate::owner::ActingAs;
-use crate::serve::command_error;
+use felix_uring_server::program::ActingAs;
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("consent").required(true))]
@@ -50,7 +48,7 @@ fn without_removed(args: &SpreadArgs) -> Result<(Vec<PathBuf>, Vec<PathBuf>), Co
                 dir.display()
             ))
         })?;
-        match Disks::is_removed(&real).map_err(command_error)? {
+        match Disks::is_removed(&real)? {
             true => dirs.retain(|it| !is_at(it, &real)),
             false => leaving.push(real),
         }
@@ -87,11 +85,11 @@ pub(super) fn run(
         return Ok(Exit::Done);
     }
     let planned = |found: Result<Disks, _>| {
-        let mut disks = found.map_err(command_error)?;
+        let mut disks = found?;
         disks
             .plan_spread(args.give_up_missing, &leaving)
             .map(|plan| (disks, plan))
-            .map_err(command_error)
+            .map_err(CommandError::from)
     };
     // A refusal leaves not even a lock file behind.
     let (mut disks, mut plan) = planned(Disks::find(&dirs))?;
@@ -112,7 +110,7 @@ pub(super) fn run(
         }
     }
     let outcome = match args.yes {
-        true => disks.spread().map(|()| "done").map_err(command_error)?,
+        true => disks.spread().map(|()| "done")?,
         false => "nothing was changed; --yes does it",
     };
     writeln!(out, "{outcome}").map_err(output_error)?;

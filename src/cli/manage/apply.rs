@@ -10,6 +10,7 @@ use clap::Args;
 use felix_uring_catalog::etcd::import::{Declarations, WrittenKeys};
 use felix_uring_catalog::etcd::values::{ClusterState, Spec, TenantKeys};
 use felix_uring_catalog::etcd::view::View;
+use felix_uring_protocol::exit::{CommandError, Exit};
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::TenantId;
 
@@ -22,7 +23,6 @@ use super::restore::refuse_restoring;
 use super::session::{Consent, Plan, Store, expect_state, names, refuse_any};
 use super::sharded::{self, Outdated};
 use super::{Result, access, tenant};
-use crate::exit::{CommandError, Exit};
 
 #[derive(Debug, Args)]
 pub(crate) struct Apply {

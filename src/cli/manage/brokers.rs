@@ -11,6 +11,7 @@ use felix_uring_catalog::etcd::member::Trouble;
 use felix_uring_catalog::etcd::rebalance::Sizes;
 use felix_uring_catalog::etcd::store::Revision;
 use felix_uring_catalog::etcd::view::View;
+use felix_uring_protocol::exit::CommandError;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_server::admin::AdminClient;
@@ -21,7 +22,6 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::session::{Store, cluster_of};
-use crate::exit::CommandError;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// After this long a broker asks its cores again instead of repeating its last answer.

@@ -10,6 +10,7 @@ use felix_uring_catalog::etcd::values::MAX_SHARDS;
 use felix_uring_catalog::etcd::values::{Cluster, ClusterState, Id, Spec};
 use felix_uring_catalog::etcd::view::View;
 use felix_uring_catalog::{self as catalog, Consistency};
+use felix_uring_protocol::exit::CommandError;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, ShardKind, TenantId};
 use felix_uring_protocol::limits::MAX_RETENTION_BYTES;
@@ -29,7 +30,6 @@ use super::sharded::{
 };
 use super::shards::fixed_width;
 use super::tenant::TenantSettings;
-use crate::exit::CommandError;
 
 const NOT_DECLARED: &str = "it does not exist; declare it with `felix-uring cluster create`";
 

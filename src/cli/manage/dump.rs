@@ -6,11 +6,11 @@ use felix_uring_catalog::etcd::export::declarations_to_toml;
 use felix_uring_catalog::etcd::import::Declarations;
 use felix_uring_catalog::etcd::key::Key;
 use felix_uring_catalog::etcd::values::ClusterState;
+use felix_uring_protocol::exit::{CommandError, Exit};
 use serde_json::json;
 
 use super::Result;
 use super::session::{Access, cluster_of, refuse_any};
-use crate::exit::{CommandError, Exit};
 
 const HEADING: &str = "# Tenants, streams and caches, for `felix-uring cluster apply`.\n";
 

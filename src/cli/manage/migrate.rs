@@ -13,6 +13,7 @@ use felix_uring_catalog::etcd::view::View;
 use felix_uring_catalog::etcd::{export, import};
 use felix_uring_catalog::{Catalog, CatalogFile};
 use felix_uring_machines::backup::CatalogDigests;
+use felix_uring_protocol::exit::{CommandError, Exit};
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::NodeId;
 use felix_uring_server::admin::{BrokerStatus, ReplicationSnapshot};
@@ -24,7 +25,6 @@ use super::moves::count;
 use super::nesting::refuse_nested;
 use super::restore::refuse_restoring;
 use super::session::{Consent, Plan, Store, cluster_of, expect_state, refuse_any, set_state};
-use crate::exit::{CommandError, Exit};
 use crate::status::shard_name;
 
 fn status_of<'a>(

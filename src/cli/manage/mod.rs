@@ -29,13 +29,12 @@ mod undo;
 use std::io::Write;
 
 use clap::Subcommand;
+use felix_uring_protocol::exit::{CommandError, Exit};
 
-use super::exit::{CommandError, Exit};
 pub(super) use backlog::some_shards;
 pub(super) use brokers::admin_ports;
 pub(super) use declare::one_of;
-pub use session::seconds;
-pub(super) use session::{announce, ask, listing, name_cluster, note_dry_run};
+pub(super) use session::{announce, ask, listing, name_cluster, note_dry_run, seconds};
 pub(super) use tenant::describe_quotas;
 
 type Result<T> = std::result::Result<T, CommandError>;

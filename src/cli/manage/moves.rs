@@ -10,12 +10,12 @@ use felix_uring_catalog::etcd::shard::{Goal, Replica, ShardState, min_in_sync};
 use felix_uring_catalog::etcd::store::Step;
 use felix_uring_catalog::etcd::values::{ClusterState, Intent, Node};
 use felix_uring_catalog::etcd::view::{Versioned, View};
+use felix_uring_protocol::exit::{CommandError, Exit};
 use felix_uring_protocol::ids::{NodeId, ShardId};
 
 use super::Result;
 use super::brokers::Admins;
 use super::session::{Consent, Plan, expect_state, names, refuse_any, shard_id, state_of};
-use crate::exit::{CommandError, Exit};
 
 /// Until it is open again and could fail over.
 pub(super) fn is_moving(state: &ShardState) -> bool {

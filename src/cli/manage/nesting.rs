@@ -1,8 +1,9 @@
 //! No cluster is created at a prefix that contains another cluster's, or lies inside it.
 
+use felix_uring_protocol::exit::Exit;
+
 use super::Result;
 use super::session::{Access, refuse_any};
-use crate::exit::Exit;
 
 /// A prefix that has a cluster already is left to the command.
 pub(super) fn refuse_nested(access: &Access) -> Result<()> {

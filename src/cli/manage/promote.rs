@@ -9,13 +9,13 @@ use felix_uring_catalog::etcd::shard::{ShardState, min_in_sync};
 use felix_uring_catalog::etcd::store::Step;
 use felix_uring_catalog::etcd::values::{ClusterState, Intent};
 use felix_uring_catalog::etcd::view::View;
+use felix_uring_protocol::exit::{CommandError, Exit};
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 
 use super::Result;
 use super::brokers::{Admins, Logs};
 use super::session::{Consent, Plan, expect_state, listing, names, refuse_any, state_of};
-use crate::exit::{CommandError, Exit};
 
 #[derive(Debug, Clone)]
 enum Scope {

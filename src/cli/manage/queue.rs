@@ -8,12 +8,12 @@ use felix_uring_catalog::etcd::values::Spec;
 use felix_uring_catalog::queue::{
     GroupOrder, MAX_ATTEMPTS, QueueSettings, parse_delay, parse_timeout,
 };
+use felix_uring_protocol::exit::CommandError;
 use felix_uring_protocol::limits::MAX_RETENTION_BYTES;
 
 use super::Result;
 use super::declare::one_of;
 use super::session::size_up_to;
-use crate::exit::CommandError;
 
 /// The new value of a setting. The default value removes the setting.
 #[derive(Debug, Clone, PartialEq)]

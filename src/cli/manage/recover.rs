@@ -12,6 +12,7 @@ use felix_uring_catalog::etcd::store::{Change, Step};
 use felix_uring_catalog::etcd::values::{Cluster, ClusterState, Gone, Id};
 use felix_uring_catalog::etcd::view::{Snapshot, View};
 use felix_uring_catalog::guard::Limits;
+use felix_uring_protocol::exit::{CommandError, Exit};
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, NodeId, ShardId};
 use serde::Deserialize;
@@ -20,7 +21,6 @@ use super::brokers::{Admins, Logs, NEXT_LISTING, client, cut_off};
 use super::retention::{self, limits_of};
 use super::session::{Consent, Plan, cluster_of, names, refuse_any};
 use super::{Result, access};
-use crate::exit::{CommandError, Exit};
 
 /// Generations skipped, in case a broker that does not answer was given some.
 const RECOVERY_MARGIN: u64 = 100;

@@ -11,6 +11,7 @@ use felix_uring_catalog::etcd::store::{Change, Step};
 use felix_uring_catalog::etcd::values::{ClusterState, Gone, Spec, TenantKeys, Unknown};
 use felix_uring_catalog::etcd::view::View;
 use felix_uring_catalog::policy::format_time;
+use felix_uring_protocol::exit::{CommandError, Exit};
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::TenantId;
 
@@ -19,7 +20,6 @@ use super::declare::{Subject, subject};
 use super::effects::Effects;
 use super::session::{Consent, Plan, cluster_of, expect_state, refuse_any};
 use super::{Result, tenant, undo};
-use crate::exit::{CommandError, Exit};
 
 #[derive(Debug, Args)]
 pub(crate) struct Remove {

@@ -15,6 +15,7 @@ use felix_uring_catalog::etcd::shard::{ShardState, min_in_sync};
 use felix_uring_catalog::etcd::store::Step;
 use felix_uring_catalog::etcd::values::{ClusterState, Gone, Spec, TenantKeys};
 use felix_uring_catalog::etcd::view::{Versioned, View};
+use felix_uring_protocol::exit::CommandError;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, NodeId, TenantId};
 use felix_uring_server::etcd;
@@ -22,7 +23,6 @@ use felix_uring_server::etcd;
 use super::declare::{expect_room, next_use};
 use super::session::{Store, cluster_of, expect_state};
 use super::{Result, tenant};
-use crate::exit::CommandError;
 
 /// How long brokers get to confirm an earlier removal of the name.
 const FENCE_PATIENCE_S: u64 = 30;

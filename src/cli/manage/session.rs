@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use felix_uring_protocol::exit::{CommandError, Exit, output_error};
 use felix_uring_server::admin::AdminClient;
 use serde_json::{Value, json};
 
@@ -24,8 +25,6 @@ use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_server::etcd;
 use felix_uring_server::logging::one_line;
-
-use crate::exit::{CommandError, Exit, output_error};
 
 /// Plans made before a command gives up on keys that keep changing.
 const ATTEMPTS: usize = 10;
@@ -63,7 +62,7 @@ pub(crate) struct Consent {
 }
 
 /// Parses the value of a flag that takes a time.
-pub fn seconds(text: &str) -> std::result::Result<u64, &'static str> {
+pub(crate) fn seconds(text: &str) -> std::result::Result<u64, &'static str> {
     let seconds = felix_uring_protocol::units::seconds_with_unit(text)
         .filter(|it| *it <= felix_uring_protocol::limits::MAX_RETENTION_AGE_S);
     seconds.ok_or("use a whole number with its unit: 90s, 30m, 12h or 7d, up to 3660d")

@@ -10,6 +10,7 @@ use felix_uring_catalog::etcd::store::Step;
 use felix_uring_catalog::etcd::values::{Intent, Spec};
 use felix_uring_catalog::etcd::view::View;
 use felix_uring_catalog::queue::group_warning;
+use felix_uring_protocol::exit::CommandError;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, ShardId};
 
@@ -22,7 +23,6 @@ use super::retention::{deletions, limits_of};
 use super::session::Plan;
 use super::{Result, removal};
 use crate::catalog::risk;
-use crate::exit::CommandError;
 
 /// The last first offset below 2^53, from which on a float no longer holds every whole number.
 const INEXACT_SOON: u64 = 9_000_000_000_000_000;

@@ -6,6 +6,7 @@ use std::io::Write;
 use bytesize::ByteSize;
 use clap::Args;
 use felix_uring_catalog::etcd::view::View;
+use felix_uring_protocol::exit::CommandError;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::NodeId;
 use serde::Deserialize;
@@ -14,7 +15,6 @@ use serde_json::json;
 use super::Result;
 use super::brokers::Admins;
 use super::session::{Access, cluster_of, names};
-use crate::exit::CommandError;
 use crate::status::table;
 
 #[derive(Debug, Args)]

@@ -13,6 +13,7 @@ use felix_uring_catalog::etcd::shard::ShardState;
 use felix_uring_catalog::etcd::store::StoreError;
 use felix_uring_catalog::etcd::values::{Intent, Node};
 use felix_uring_catalog::etcd::view::View;
+use felix_uring_protocol::exit::Exit;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_server::admin::BrokerStatus;
 use felix_uring_server::admin::health::own_problems;
@@ -25,7 +26,6 @@ use super::moves::{count, describe};
 use super::session::{Access, Store, cluster_of, listing, names, seconds, shard_id, state_of};
 use super::{Result, client_ports};
 use crate::client_trust::{FITS_NONE, RENEWAL_PATIENCE, TrustArgs};
-use crate::exit::Exit;
 use crate::status::{await_fresh_reports, table};
 
 #[derive(Debug, Args)]

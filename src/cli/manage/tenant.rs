@@ -16,13 +16,13 @@ use felix_uring_catalog::etcd::view::View;
 use felix_uring_catalog::policy::{MAX_QUOTA, MAX_REVOKED_SUBJECTS, format_time, subject_warning};
 use felix_uring_catalog::trust::KeyUrl;
 use felix_uring_catalog::{MAX_KEYS_PER_TENANT, Quotas, parse_jwks};
+use felix_uring_protocol::exit::CommandError;
 use felix_uring_protocol::ids::TenantId;
 
 use super::brokers::Admins;
 use super::effects::{Clock, Effects};
 use super::session::{Consent, Plan, cluster_of, expect_state, names, size_up_to};
 use super::{Result, access};
-use crate::exit::CommandError;
 
 /// Of a tenant's value, well below what etcd takes in one request.
 const MAX_VALUE_BYTES: usize = 512 << 10;

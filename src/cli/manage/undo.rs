@@ -13,6 +13,7 @@ use felix_uring_catalog::etcd::shard::{Replica, ShardState};
 use felix_uring_catalog::etcd::store::{Change, Step};
 use felix_uring_catalog::etcd::values::{ClusterState, Gone, Id};
 use felix_uring_catalog::etcd::view::View;
+use felix_uring_protocol::exit::{CommandError, Exit};
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, ShardId};
 
@@ -21,7 +22,6 @@ use super::declare::{Subject, expect_room};
 use super::removal::Remove;
 use super::session::{Plan, Store, cluster_of, expect_state, refuse_any};
 use super::{Result, tenant};
-use crate::exit::{CommandError, Exit};
 
 /// The id of no data directory. A shard whose leader has it waits for `promote`.
 const NO_STORAGE: Id = Id(0);

@@ -7,8 +7,8 @@ pub(super) mod selection;
 pub(super) mod workers;
 
 use bytesize::ByteSize;
+use felix_uring_protocol::exit::{CommandError, Exit};
 
-use super::exit::{CommandError, Exit};
 use super::now_s;
 
 type Result<T> = std::result::Result<T, CommandError>;

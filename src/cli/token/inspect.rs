@@ -14,11 +14,11 @@ use felix_uring_catalog::auth::{
 use felix_uring_catalog::policy::format_time;
 use felix_uring_catalog::trust::KeySource;
 use felix_uring_catalog::{Catalog, CatalogFile};
+use felix_uring_protocol::exit::{CommandError, Exit, output_error};
 use felix_uring_server::config::EtcdArgs;
 use felix_uring_server::logging::one_line;
 use serde_json::{Value, json};
 
-use crate::exit::{CommandError, Exit, output_error};
 use crate::manage::restore::EtcdCatalog;
 
 pub(super) const HELP: &str = "Examples:\n  \
@@ -29,7 +29,7 @@ pub(super) const HELP: &str = "Examples:\n  \
 #[derive(Debug, Args)]
 pub(super) struct Inspect {
     /// The token
-    #[arg(long, env = "FELIX_AUTH_TOKEN", hide_env_values = true, value_parser = super::credential)]
+    #[arg(long, env = "FELIX_AUTH_TOKEN", hide_env_values = true, value_parser = felix_uring_server::program::parse_token)]
     token: Credential,
     /// The tenant that the client names [default: that of a tenant's own token]
     #[arg(long, value_parser = super::parse_tenant)]

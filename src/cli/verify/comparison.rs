@@ -9,10 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use felix_uring_machines::digest::RangeDigest;
+use felix_uring_protocol::exit::{CommandError, Exit};
 use felix_uring_protocol::ids::{Generation, NodeId};
 use felix_uring_protocol::wire::internal::FetchAnswer;
-
-use crate::exit::{CommandError, Exit};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Aspect {

@@ -11,10 +11,10 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use felix_uring_protocol::exit::{CommandError, Exit, output_error};
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_server::config::PeerArgs;
 
-use super::exit::{CommandError, Exit, output_error};
 use super::manage::seconds;
 use super::remote::cluster::Cluster;
 use super::remote::selection::Selection;

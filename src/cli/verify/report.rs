@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use felix_uring_engine::event_loop::log_kind;
 use felix_uring_machines::replication::types::{is_main, log_word, logs_of};
+use felix_uring_protocol::exit::Exit;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_protocol::wire::internal::ReplicaLog;
 use serde_json::{Value, json};
 
 use super::comparison::{Aspect, Comparison, Finding};
-use crate::exit::Exit;
 use crate::manage::listing;
 use crate::remote::cluster::Source;
 use crate::remote::size;

@@ -9,6 +9,7 @@ use felix_uring_catalog::etcd::shard::ShardState;
 use felix_uring_catalog::etcd::view::View;
 use felix_uring_machines::digest::RangeDigest;
 use felix_uring_machines::replication::types::logs_of;
+use felix_uring_protocol::exit::{CommandError, Exit};
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{NodeId, ShardId};
 use felix_uring_protocol::wire::internal::{FetchAnswer, FetchForm, ReplicaLog};
@@ -16,7 +17,6 @@ use parking_lot::Mutex;
 
 use super::comparison::{Comparison, Stalled};
 use super::report::ShardReport;
-use crate::exit::{CommandError, Exit};
 use crate::remote::cluster::Cluster;
 use crate::remote::link::LogAt;
 use crate::remote::workers::{Fault, RETRY_PAUSE, Worker};

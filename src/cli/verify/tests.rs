@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use felix_uring_protocol::exit::Exit;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::{Generation, NodeId};
 use felix_uring_protocol::wire::internal::{FetchAnswer, ReplicaLog};
@@ -9,7 +10,6 @@ use proptest::prelude::*;
 
 use super::comparison::{Aspect, Comparison, Finding};
 use super::report::{Report, ShardReport};
-use crate::exit::Exit;
 use crate::remote::cluster::Source;
 
 fn node(index: usize) -> NodeId {

@@ -43,10 +43,6 @@ pub use limits::raise_soft_limits;
 pub use owner::Owner;
 pub(crate) use system::SystemFacts;
 
-/// Exit status of `check` and `serve` on a host that cannot run the broker. Apart from 1 so that a
-/// supervisor can tell "fix the host" from "it broke".
-pub const EXIT_CODE_HOST_UNFIT: u8 = 6;
-
 /// What the broker is going to ask of the host.
 #[derive(Clone, Debug)]
 pub struct PreflightInput {

@@ -24,12 +24,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use felix_uring_client::{Client, Member};
+use felix_uring_server::program::signals;
 use futures_util::future::join4;
 use futures_util::{StreamExt, stream};
 
 use super::consume::Consume;
 use super::print::Format;
-use super::{CommandError, Result, signals};
+use super::{CommandError, Result};
 use claims::{Claims, Outcome};
 use shared::Shared;
 use sink::Sink;

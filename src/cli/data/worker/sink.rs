@@ -12,8 +12,8 @@ use super::shared::Shared;
 use crate::data::consume::Consume;
 use crate::data::print::Format;
 use crate::data::{CommandError, Result};
-use crate::exit::output_error;
 use felix_uring_client::Record;
+use felix_uring_protocol::exit::output_error;
 
 /// Two polls of the most that a broker delivers at once.
 const PRINT_WINDOW: usize = 2000;

@@ -8,13 +8,13 @@ use std::os::unix::fs::PermissionsExt;
 const NOT_OWNER: u32 = 0o077;
 
 /// For commands that write into data directories: every file that this process creates is for its owner alone.
-pub(super) fn restrict_new_files() {
+pub fn restrict_new_files() {
     // SAFETY: no memory is passed, and the call cannot fail.
     unsafe { libc::umask(NOT_OWNER) };
 }
 
 /// Call it before printing a token. A shell creates the file of a redirection with its own umask.
-pub(super) fn restrict_output_file() {
+pub fn restrict_output_file() {
     let restrict = || {
         let output = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
         let found = output.metadata()?;

@@ -4,8 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Command};
 use clap_complete::Shell;
-
-use super::exit::{CommandError, Exit};
+use felix_uring_protocol::exit::{CommandError, Exit};
 
 /// The flags of `generate`, for the broker and the load tool.
 #[derive(Debug, Args)]

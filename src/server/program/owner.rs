@@ -9,13 +9,13 @@ use std::marker::PhantomData;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use felix_uring_server::preflight::Owner;
+use felix_uring_protocol::exit::CommandError;
 
-use super::exit::CommandError;
+use crate::preflight::Owner;
 
 /// While it lives, new files belong to another user.
 #[must_use]
-pub(super) struct ActingAs {
+pub struct ActingAs {
     owner: Owner,
     before: Owner,
     /// The ids belong to a thread.
@@ -24,7 +24,7 @@ pub(super) struct ActingAs {
 
 impl ActingAs {
     /// For a command that writes into these data directories. `None` if there is nothing to switch.
-    pub(super) fn owner_of_data(dirs: &[impl AsRef<Path>]) -> Result<Option<Self>, CommandError> {
+    pub fn owner_of_data(dirs: &[impl AsRef<Path>]) -> Result<Option<Self>, CommandError> {
         let me = current();
         let Some(owner) = Owner::of_data(dirs).filter(|owner| owner.uid != me.uid) else {
             return Ok(None);
@@ -43,7 +43,7 @@ impl ActingAs {
     }
 
     /// For a command that replaces a file. `None` unless this process may create files for its owner and group.
-    pub(super) fn owner_of_file(path: &Path) -> Option<Self> {
+    pub fn owner_of_file(path: &Path) -> Option<Self> {
         let owner = Owner::of(path).filter(|_| current().uid == 0)?;
         Self::new(owner).ok()
     }
@@ -59,7 +59,7 @@ impl ActingAs {
     }
 
     /// Gives the owner a new data directory that root has made. One that holds anything stays as it is.
-    pub(super) fn adopt(&self, dir: &Path) -> io::Result<()> {
+    pub fn adopt(&self, dir: &Path) -> io::Result<()> {
         for entry in dir.read_dir()? {
             if !matches!(entry?.file_name().to_str(), Some("lost+found" | "lock")) {
                 return Ok(());

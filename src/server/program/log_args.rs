@@ -2,24 +2,24 @@
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, ValueEnum};
-use felix_uring_server::config::{Config, ServeArgs};
-use felix_uring_server::logging::{Stderr, parse_filter};
+use felix_uring_protocol::exit::CommandError;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
-use super::exit::CommandError;
+use crate::config::{Config, ServeArgs};
+use crate::logging::{Stderr, parse_filter};
 
 /// The form of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum LogFormat {
+enum LogFormat {
     Text,
     Json,
 }
 
 /// Flags every command takes.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct LogArgs {
+pub struct LogArgs {
     /// What to log: a level, or levels by module
     #[arg(
         long = "log",
@@ -29,7 +29,7 @@ pub(crate) struct LogArgs {
         value_name = "FILTER",
         help_heading = "Logging"
     )]
-    pub filter: String,
+    filter: String,
     /// How to write log lines, on standard error
     #[arg(
         long,
@@ -40,7 +40,7 @@ pub(crate) struct LogArgs {
         value_name = "FORMAT",
         help_heading = "Logging"
     )]
-    pub log_format: LogFormat,
+    log_format: LogFormat,
 }
 
 /// Makes the logging flags and variables that were given override the broker's file.
@@ -69,7 +69,7 @@ impl LogArgs {
     }
 
     /// Installs the subscriber; a second call in one process changes nothing.
-    pub(crate) fn install(&self) -> Result<(), CommandError> {
+    pub fn install(&self) -> Result<(), CommandError> {
         let mut filter = parse_filter(&self.filter).map_err(|error| {
             CommandError::usage(format!(
                 "--log {:?} is not a filter: {error}; write a level (error, warn, info, debug, trace) or module=level pairs separated by commas",
@@ -103,7 +103,7 @@ mod tests {
             log_format: LogFormat::Text,
         };
         let error = args.install().unwrap_err();
-        assert_eq!(error.exit, super::super::exit::Exit::Usage);
+        assert_eq!(error.exit, felix_uring_protocol::exit::Exit::Usage);
         assert!(error.message.contains("module=level"), "{error}");
     }
 }

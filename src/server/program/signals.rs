@@ -4,9 +4,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use felix_uring_protocol::exit::CommandError;
 use signal_hook::iterator::Signals;
-
-use super::{CommandError, Result};
 
 /// Signals this close together count as one: `timeout` signals a process, and then its group.
 const SAME_REQUEST: Duration = Duration::from_millis(200);
@@ -27,7 +26,7 @@ fn status_of(signal: i32) -> i32 {
 }
 
 /// Makes the signals end the first process of a container like any other, until [`on_first`] is called.
-pub(crate) fn end_first_process() -> Result<()> {
+pub fn end_first_process() -> Result<(), CommandError> {
     for signal in SIGNALS.into_iter().filter(|_| is_first_process()) {
         let condition = Arc::clone(&IS_UNHANDLED);
         signal_hook::flag::register_conditional_shutdown(signal, status_of(signal), condition)
@@ -37,7 +36,7 @@ pub(crate) fn end_first_process() -> Result<()> {
 }
 
 /// Calls `stop` with the first signal. The second one ends the process.
-pub fn on_first(stop: impl FnOnce(i32) + Send + 'static) -> Result<()> {
+pub fn on_first(stop: impl FnOnce(i32) + Send + 'static) -> Result<(), CommandError> {
     let mut signals = Signals::new(SIGNALS).map_err(CommandError::failed)?;
     IS_UNHANDLED.store(false, Ordering::SeqCst);
     let watch = move || {

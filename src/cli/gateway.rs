@@ -1,6 +1,4 @@
 //! `gateway`: the flags, certificate and signals of the HTTP gateway.
-//!
-//! This command is not in `felix-uring-cli`, because the load tool embeds that package and serves no HTTP.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -9,16 +7,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::builder::{BoolishValueParser, RangedU64ValueParser};
-use clap::{ArgAction, Args, Subcommand};
-use felix_uring_cli::{
-    BrokerArgs, CommandError, Exit, ExtraCommands, now_s, output_error, seconds, signals,
-};
+use clap::{ArgAction, Args};
 use felix_uring_gateway::{Config, Limits};
+use felix_uring_protocol::exit::{CommandError, Exit, output_error};
 use felix_uring_protocol::units::parse_size;
+use felix_uring_server::program::signals;
 use felix_uring_server::tls::{CertEvent, CertWatch, ClientCertSource, ClientTls, TlsFault};
 use tokio::sync::watch;
 
-const HELP: &str = "Examples:\n  \
+use crate::data::BrokerArgs;
+use crate::manage::seconds;
+use crate::now_s;
+
+pub(super) const HELP: &str = "Examples:\n  \
     # On this host, with the variables of the shell commands\n  \
     felix-uring gateway\n\n  \
     # For other hosts\n  \
@@ -29,22 +30,8 @@ const HELP: &str = "Examples:\n  \
 /// A put of the largest value takes this much.
 const LEAST_BUFFERED_BYTES: u64 = 32 << 20;
 
-#[derive(Debug, Subcommand)]
-pub enum GatewayCommand {
-    /// Serve streams, groups and caches over HTTP
-    #[command(after_help = HELP)]
-    Gateway(Box<GatewayArgs>),
-}
-
-impl ExtraCommands for GatewayCommand {
-    fn run(&self, out: &mut dyn Write) -> Result<Exit, CommandError> {
-        let Self::Gateway(args) = self;
-        run(args, out)
-    }
-}
-
 #[derive(Debug, Args)]
-pub struct GatewayArgs {
+pub(super) struct GatewayArgs {
     /// Where to serve HTTP. Beyond loopback it needs --tls-cert or --trusted-network
     #[arg(
         long,
@@ -113,7 +100,7 @@ fn buffered_bytes(text: &str) -> Result<usize, String> {
     }
 }
 
-fn run(args: &GatewayArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+pub(super) fn run(args: &GatewayArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     let config = args.config()?;
     felix_uring_server::preflight::raise_soft_limits();
     let (stop, is_stopping) = watch::channel(false);

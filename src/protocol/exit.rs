@@ -3,8 +3,6 @@
 use std::fmt;
 use std::process::ExitCode;
 
-use felix_uring_server::preflight::EXIT_CODE_HOST_UNFIT;
-
 /// How a command ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
@@ -45,7 +43,7 @@ impl Exit {
             Self::Unreachable => 3,
             Self::Refused => 4,
             Self::Damaged => 5,
-            Self::HostUnfit => EXIT_CODE_HOST_UNFIT,
+            Self::HostUnfit => 6,
             Self::WouldLoseData => 7,
         }
     }
