@@ -13,6 +13,7 @@ use felix_uring_machines::replication::types::logs_of;
 use felix_uring_protocol::ids::Name;
 use felix_uring_protocol::ids::ShardId;
 use felix_uring_protocol::wire::internal::ReplicaLog;
+use felix_uring_server::program::ActingAs;
 use parking_lot::Mutex;
 
 use super::files::{
@@ -22,7 +23,6 @@ use super::format::{DataFile, Manifest, Notes, log_directory};
 use super::history::CLOCK_SLACK_S;
 use super::lock::{Lock, Mode, open_or_create};
 use super::{CommandError, Result};
-use crate::owner::ActingAs;
 
 const MANIFEST_SUFFIX: &str = ".manifest";
 /// The directory of *markers*: an empty file for each file that was found damaged.

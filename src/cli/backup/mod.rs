@@ -17,9 +17,9 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use felix_uring_machines::backup as format;
+use felix_uring_protocol::exit::{CommandError, Exit, output_error};
 use felix_uring_server::config::PeerArgs;
 
-use super::exit::{CommandError, Exit, output_error};
 use super::manage::seconds;
 use super::now_s;
 use super::remote::selection::{Selection, selector, selector_text};

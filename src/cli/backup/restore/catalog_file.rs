@@ -8,12 +8,12 @@ use felix_uring_catalog::etcd::view::View;
 use felix_uring_catalog::{Catalog, CatalogFile};
 use felix_uring_protocol::ids::Generation;
 use felix_uring_protocol::ids::Name;
+use felix_uring_server::program::ActingAs;
 use toml::{Table, Value};
 
 use crate::backup::files::io_error;
 use crate::backup::{CommandError, Result};
 use crate::manage::restore::Reservation;
-use crate::owner::ActingAs;
 use crate::remote::cluster::view_of;
 
 /// The catalog file with the restored tenants and names added.
