@@ -3,14 +3,14 @@
 use std::path::Path;
 
 use anyhow::Result;
-use felix_uring_cli::CommandError;
+use felix_uring_protocol::exit::CommandError;
 use plotters::coord::Shift;
 use plotters::coord::ranged1d::{AsRangedCoord, ValueFormatter};
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use crate::meter::Spread;
-use crate::report::{count, micros};
+use crate::units::{count, micros};
 
 pub(crate) type Panel<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 

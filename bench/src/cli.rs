@@ -6,24 +6,30 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use felix_uring_cli::{CommandError, EXIT_HELP, Exit, GenerateArgs, signals};
+use felix_uring_protocol::exit::{CommandError, EXIT_HELP, Exit};
+use felix_uring_server::program::{GenerateArgs, print_parse_error, signals};
 
 use crate::append::{AppendArgs, run_append};
+use crate::beside::{BesideArgs, run_beside};
+use crate::broker;
 use crate::cache::{CacheArgs, run_cache, run_cache_on};
 use crate::compare::{CompareArgs, run_compare};
 use crate::failover::{FailoverArgs, run_failover};
-use crate::forward::{BesideArgs, ForwardArgs, run_beside, run_forward};
+use crate::forward::{FORWARD_HELP, run_forward};
 use crate::group::{GroupArgs, run_group};
 use crate::idle::{IdleArgs, run_idle};
 use crate::interrupt;
 use crate::invocation;
 use crate::limits::{LimitsArgs, run_limits};
+use crate::load::LoadArgs;
 use crate::loopback::{self, ETHERNET_MTU};
 use crate::lose::{LoseArgs, run_lose};
 use crate::merge::{MergeArgs, run_merge};
-use crate::peers::{PeersArgs, run_peers};
+use crate::net::ListenerArgs;
+use crate::peers::{ConsumeArgs, PeersArgs, run_consume, run_peers};
 use crate::plot::{PlotArgs, run_plot};
-use crate::relay::{IngressArgs, ListenerArgs, OwnerArgs, run_ingress, run_owner};
+use crate::quic::{QuicArgs, run_quic};
+use crate::relay::{IngressArgs, OwnerArgs, run_ingress, run_owner};
 use crate::remote::RemoteArgs;
 use crate::replicate::{ReplicateArgs, run_replicate};
 use crate::run_args::failed;
@@ -32,7 +38,7 @@ use crate::short_help;
 use crate::subscribe::{SubscribeArgs, run_fanout, run_subscribe, run_subscribe_on};
 use crate::sweep::{SweepArgs, run_sweep};
 use crate::tenants::{TenantsArgs, run_tenants};
-use crate::transport::{QuicArgs, ServerArgs, run_quic, run_server};
+use crate::transport::{ServerArgs, run_server};
 
 /// Load tool of felix-uring: publishes, measures, and verifies every acknowledged record.
 ///
@@ -65,12 +71,13 @@ struct Cli {
 enum Command {
     /// Publish to brokers, check every record, report
     #[command(
+        after_help = FORWARD_HELP,
         mut_arg("addr", |arg| arg.help("Client addresses of a running cluster, separated by commas; each publish goes to one that does not own its shard")),
         mut_arg("admin", |arg| arg.help("Admin addresses of the running cluster's brokers, for their resource usage and settings")),
         mut_arg("namespace", |arg| arg.help("Namespace of the stream")),
         mut_arg("stream", |arg| arg.help("Stream of the running cluster; required with --addr"))
     )]
-    Forward(Box<ForwardArgs>),
+    Forward(Box<LoadArgs>),
     /// The same load on Redis Streams, NATS JetStream and this broker
     Peers(PeersArgs),
     /// Recommend cores and queue depth for this host, or find the rate that a running cluster holds
@@ -146,34 +153,20 @@ enum Command {
     FanoutProbe(ListenerArgs),
     #[command(hide = true)]
     QuicServer(ServerArgs),
+    #[command(hide = true)]
+    ReplayConsumer(ConsumeArgs),
 }
-
-/// The commands of `felix-uring`, without its gateway.
-type Broker = felix_uring_cli::Cli<std::convert::Infallible>;
 
 /// Runs the program with these arguments, the first being its own name.
 pub fn run(args: Vec<OsString>) -> ExitCode {
     // The brokers that this tool starts are this same program, with `broker` as first argument.
     if args.get(1).is_some_and(|arg| arg == "broker") {
-        let serve = ["felix-uring", "serve"].map(OsString::from);
-        return Broker::run([&serve, &args[2..]].concat());
-    }
-    // Likewise, `failover` moves shards with `felix-uring cluster`, and `peers` replays with `felix-uring consume`.
-    let own = args
-        .get(1)
-        .and_then(|arg| arg.to_str()?.strip_prefix("broker-"));
-    if let Some(command @ ("cluster" | "consume")) = own {
-        let command = ["felix-uring", command].map(OsString::from);
-        return Broker::run([&command, &args[2..]].concat());
+        return broker::run(args[1..].to_vec());
     }
     let has_no_arguments = args.len() == 1;
     let cli = match parse_and_record(with_default(args)) {
         Ok(cli) => cli,
-        Err(error) => {
-            // clap reports help and version as errors with status 0. A failed print (a closed pipe) is ignored.
-            let _ = error.print();
-            return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(Exit::Usage.code()));
-        }
+        Err(error) => return print_parse_error(&error),
     };
     // Do not lock stdout, because a command may also print from other threads.
     let mut out = std::io::stdout();
@@ -300,6 +293,7 @@ fn dispatch(command: &Command, out: &mut dyn Write) -> Result<Exit, CommandError
         Command::RelayOwner(args) => done(run_owner(args.clone())),
         Command::RelayIngress(args) => done(run_ingress(args.clone())),
         Command::FanoutProbe(args) => done(run_fanout(args.clone())),
+        Command::ReplayConsumer(args) => done(run_consume(args, out)),
         Command::QuicServer(args) => done(run_server(args.clone())),
     }
 }

@@ -4,10 +4,11 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use felix_uring_cli::{CommandError, output_error};
+use felix_uring_protocol::exit::{CommandError, output_error};
 use serde_json::Value;
 
-use crate::report::{BrokerFacts, count, describe_brokers, micros, read_json};
+use crate::report::{BrokerFacts, describe_brokers, read_json};
+use crate::units::{count, micros};
 
 /// A smaller change counts as noise however steady the rounds were, as they are at a fixed rate.
 const LEAST_CHANGE: f64 = 0.01;

@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use felix_uring_cli::{CommandError, Exit};
+use felix_uring_protocol::exit::{CommandError, Exit};
 use felix_uring_server::local_cluster::{Cluster, ShardedSpec};
 use serde::Serialize;
 
+use crate::cluster::spec_of_own;
 use crate::cpu::{plan_cpus, process_cpu_seconds_of, resident_bytes_of, usable_cpus};
-use crate::forward::{metric, spec_of_own};
+use crate::metrics::metric;
 use crate::place::WorkDir;
 use crate::report::{Host, describe_host};
 use crate::run_args::{OutputArgs, failed};

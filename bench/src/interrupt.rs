@@ -4,7 +4,8 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use felix_uring_cli::{CommandError, signals};
+use felix_uring_protocol::exit::CommandError;
+use felix_uring_server::program::signals;
 
 /// Why a run ended early, for its report.
 pub(crate) const INTERRUPTED: &str = "it was interrupted";

@@ -7,29 +7,28 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use felix_uring_cli::{CommandError, Exit};
+use felix_uring_protocol::exit::{CommandError, Exit};
 use felix_uring_server::local_cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
 use crate::client::{LoadSpec, Progress, run_load};
+use crate::cluster::{Destination, read_back_shard};
 use crate::cpu::{plan_cpus, usable_cpus};
-use crate::forward::{Destination, ForwardArgs, metric, read_back_shard};
+use crate::load::LoadArgs;
 use crate::meter::Spread;
+use crate::metrics::metric;
 use crate::place::random_u64;
 use crate::report::checked;
 use crate::run_args::{OutputArgs, ServeArgs, failed};
 use crate::units::{parse_bytes, parse_duration};
 use crate::verify::Ledger;
+use crate::wait::{PATIENCE, wait_until};
 
 /// The broker that forwards, and the one that is killed.
 const INGRESS: usize = 0;
 const OWNER: usize = 1;
 /// The load runs this long before the kill.
 const LEAD: Duration = Duration::from_secs(1);
-/// The polling interval of `wait_until`.
-const STEP: Duration = Duration::from_millis(2);
-/// The timeout of [`wait_until`]. Detecting a kill takes `--peer-idle-timeout-ms`, so this must be longer.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// Metrics of the ingress. `LOSSES` counts lost links, and `RELEASED` the forwards that were pending on them. `RELEASE`
 /// sums the seconds from each loss until the clients of those forwards were answered.
 const LOSSES: &str = "felix_link_loss_release_seconds_count";
@@ -113,7 +112,7 @@ pub(crate) fn run_lose(args: &LoseArgs, out: &mut dyn Write) -> Result<Exit, Com
 }
 
 fn measure(args: &LoseArgs) -> Result<LoseReport> {
-    let mut cluster_args = ForwardArgs::of(&[])?;
+    let mut cluster_args = LoadArgs::of(&[])?;
     cluster_args.serve = args.serve.clone();
     let plan = plan_cpus(&usable_cpus(), 2, 1);
     let dir = args.output.work_dir(1)?;
@@ -200,17 +199,6 @@ fn lose_once(
         released: (now[2] - before[2]) as u64,
         back_ms: back.as_secs_f64() * 1e3,
     })
-}
-
-pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
-    let deadline = Instant::now() + PATIENCE;
-    while !is_so()? {
-        if Instant::now() >= deadline {
-            bail!("{what} did not come within {PATIENCE:?}");
-        }
-        std::thread::sleep(STEP);
-    }
-    Ok(())
 }
 
 fn render(report: &LoseReport) -> String {

@@ -2,20 +2,14 @@
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use felix_uring_cli::{CommandError, Exit};
-use serde::{Deserialize, Serialize};
-use time::format_description::well_known::Rfc3339;
+use felix_uring_protocol::exit::{CommandError, Exit};
 
-use crate::forward::Bottleneck;
 use crate::meter::{Latency, Spread, merge_series};
-use crate::report::{self, RunReport, RunResult};
+use crate::report::{self, Bottleneck, Mergeable, RoundDetail, RunReport, RunResult};
 use crate::run_args::OutputArgs;
 
-/// The time between two rounds that start by the clock, in which a load ends and connects again.
-pub(crate) const ROUND_GAP: Duration = Duration::from_secs(3);
 /// Rates are added only if their rounds began within this share of their duration.
 const MAX_SKEW: f64 = 0.1;
 
@@ -33,32 +27,6 @@ pub(crate) struct MergeArgs {
     /// Write the merged report to a file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-}
-
-/// Parses seconds since 1970, or a time as in RFC 3339.
-pub(crate) fn parse_time(text: &str) -> Result<SystemTime, String> {
-    match text.parse::<u32>() {
-        Ok(seconds) => Ok(UNIX_EPOCH + Duration::from_secs(seconds.into())),
-        Err(_) => time::OffsetDateTime::parse(text, &Rfc3339)
-            .map(SystemTime::from)
-            .map_err(|_| "write seconds since 1970, or a time like 2030-01-31T12:00:00Z".into()),
-    }
-}
-
-/// What a report must hold to be merged.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Mergeable {
-    /// The ids of the runs in the report, so that none counts twice.
-    pub runs: Vec<String>,
-    pub rounds: Vec<RoundDetail>,
-}
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct RoundDetail {
-    /// Seconds since 1970.
-    pub started_s: f64,
-    /// Each latency in nanoseconds that occurred, and how often.
-    pub histogram: Vec<(u64, u64)>,
 }
 
 pub(crate) fn run_merge(args: &MergeArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
@@ -327,14 +295,5 @@ mod tests {
         ] {
             assert!(all.absorb(other).unwrap_err().contains(why), "{why}");
         }
-    }
-
-    #[test]
-    fn a_time_has_two_spellings() {
-        assert_eq!(
-            parse_time("1970-01-01T02:00:00+01:00").unwrap(),
-            parse_time("3600").unwrap()
-        );
-        assert!(parse_time("noon").is_err());
     }
 }

@@ -5,14 +5,16 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use felix_uring_cli::CommandError;
+use felix_uring_protocol::exit::CommandError;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::chart::{self, Line, Lines};
-use crate::forward::{Point, Sustained};
 use crate::meter::{SeriesPoint, point_s};
-use crate::report::{BrokerFacts, RunReport, Workload, describe_brokers, micros, read_json};
+use crate::report::{
+    BrokerFacts, Point, RunReport, Sustained, Workload, describe_brokers, read_json,
+};
+use crate::units::micros;
 use crate::{peers, sweep};
 
 /// Flags of `plot`.

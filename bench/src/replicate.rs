@@ -10,14 +10,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use felix_uring_cli::{CommandError, Exit};
+use felix_uring_protocol::exit::{CommandError, Exit};
 use serde::Serialize;
 
 use crate::admin;
+use crate::baseline;
 use crate::client::LoadSpec;
+use crate::cluster::{Destination, compare_replicas};
 use crate::cpu::{CpuPlan, plan_cpus, usable_cpus};
-use crate::forward::{Destination, ForwardArgs, compare_replicas, drive};
-use crate::limits;
+use crate::load::{LoadArgs, drive};
 use crate::meter::{LatencySummary, Spread};
 use crate::place::{WorkDir, random_u64};
 use crate::report::{Host, ReplicaCounts, describe_host};
@@ -147,7 +148,7 @@ pub(crate) fn run_replicate(
 }
 
 fn measure(args: &ReplicateArgs, plan: &CpuPlan, dir: &WorkDir) -> Result<ReplicateReport> {
-    let cluster = ForwardArgs::of(&["--brokers=3", "--replicas=3", "--direct"])?;
+    let cluster = LoadArgs::of(&["--brokers=3", "--replicas=3", "--direct"])?;
     let mut destination = Destination::start(&cluster, dir.path(), plan)?;
     let mut next_writer = 0;
     let run = random_u64();
@@ -204,8 +205,8 @@ fn measure(args: &ReplicateArgs, plan: &CpuPlan, dir: &WorkDir) -> Result<Replic
         behind_bytes,
         catch_up_s: catch_up.as_secs_f64(),
         mb_per_s: records_per_s.map(|it| it * args.payload_bytes as f64 / 1e6),
-        disk_mb_per_s: limits::disk(dir.path(), 1 << 20, 2, PROBE)?.mb_per_s,
-        link_mb_per_s: limits::hop(dir.path(), from, to, PROBE)?.mb_per_s,
+        disk_mb_per_s: baseline::disk(dir.path(), 1 << 20, 2, PROBE)?.mb_per_s,
+        link_mb_per_s: baseline::hop(dir.path(), from, to, PROBE)?.mb_per_s,
         ratio: None,
         latency_us: before
             .zip(beside)

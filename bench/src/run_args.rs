@@ -4,14 +4,19 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
-use felix_uring_cli::{CommandError, Exit};
+use felix_uring_protocol::exit::{CommandError, Exit};
+use felix_uring_server::quic::SPIN_BUDGET;
 use serde::Serialize;
 
 use crate::place::WorkDir;
 use crate::report::{started_brokers_line, write_json};
+use crate::units::parse_duration;
 
 /// A broker's default segment size, and so the least disk space that each core needs.
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 20;
+
+/// The brokers' default `--spin-us`: how long an idle core busy-polls before it sleeps.
+pub(crate) const BROKER_SPIN_US: u64 = SPIN_BUDGET.as_micros() as u64;
 
 /// The flags for the brokers' data directory and the report file.
 #[derive(Debug, Clone, Default, Args)]
@@ -80,4 +85,21 @@ pub(crate) struct ServeArgs {
 /// Converts an error into a `CommandError` whose message includes the whole chain of causes.
 pub(crate) fn failed(error: anyhow::Error) -> CommandError {
     CommandError::failed(format!("{error:#}"))
+}
+
+/// The value of `--spin-us` in the brokers' flags, which a probe must use too for a fair comparison.
+pub(crate) fn broker_spin_us(serve_flags: &[String]) -> u64 {
+    let mut flags = serve_flags.iter();
+    while let Some(flag) = flags.next() {
+        let value = match flag.strip_prefix("--spin-us") {
+            Some("") => flags.next().map(String::as_str),
+            Some(rest) => rest.strip_prefix('='),
+            None => continue,
+        };
+        let with_unit = |text| parse_duration(text).ok().map(|it| it.as_micros() as u64);
+        return value
+            .and_then(|text| text.parse().ok().or_else(|| with_unit(text)))
+            .unwrap_or(0);
+    }
+    BROKER_SPIN_US
 }

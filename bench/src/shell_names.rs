@@ -111,7 +111,8 @@ pub(crate) fn expand(
     let token = match given.get_one::<PathBuf>("token_file") {
         Some(_) if is_given("token") => return Err("give --token or --token-file, not both".into()),
         Some(path) => {
-            let token = felix_uring_cli::read_token(path).map_err(|error| error.message)?;
+            let token =
+                felix_uring_server::program::read_token(path).map_err(|error| error.message)?;
             Some(token.expose().to_owned())
         }
         None if given.contains_id("token") => None,

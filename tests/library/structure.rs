@@ -1,5 +1,5 @@
-//! Checks that modules, and the submodules (*parts*) of `event_loop`, respect the layers in `docs/internals/architecture.md`:
-//! none imports from a layer that is listed later.
+//! Checks that the modules of the broker and of the load tool, and the submodules (*parts*) of `event_loop`, respect the
+//! layers in `docs/internals/architecture.md`: none imports from a layer that is listed later.
 //!
 //! The order is total, so any dependency cycle contains an import that violates the order.
 
@@ -180,6 +180,24 @@ fn every_module_is_on_the_map_and_uses_only_those_below_it() {
     }
     assert!(unseen.is_empty(), "not in the tree: {unseen:?}");
     assert!(found.is_empty(), "against the map: {found:#?}");
+}
+
+#[test]
+fn every_module_of_the_load_tool_is_on_its_map_and_uses_only_those_below_it() {
+    let map = documented_order("## The load tool");
+    let (mut unseen, mut found) = (map.clone(), Vec::new());
+    for (module, text) in sources(&Path::new(ROOT).join("bench/src"), "crate") {
+        if !["crate::lib", "crate::main"].contains(&module.as_str()) {
+            unseen.remove(module.split("::").nth(1).unwrap());
+            // Other packages have modules of the same names, which `resolve` must not take for the load tool's.
+            let text = text.replace("felix_uring_", "");
+            found.extend(map_violations(&map, &module, &text));
+        }
+    }
+    assert!(unseen.is_empty(), "not in the tree: {unseen:?}");
+    assert!(found.is_empty(), "against the map: {found:#?}");
+    let mut above_forward = map.iter().filter(|(_, row)| **row > map["forward"]);
+    assert!(above_forward.all(|(module, _)| module == "cli"));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::storage::{AppendBench, ReadBench, RecoveryBench};
 use clap::Args;
-use felix_uring_cli::CommandError;
+use felix_uring_protocol::exit::CommandError;
 
 use super::cell::FileState;
 use crate::units::{parse_bytes, parse_duration};

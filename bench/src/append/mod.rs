@@ -11,7 +11,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use crate::storage::{AppendBench, RawFiles};
-use felix_uring_cli::CommandError;
+use felix_uring_protocol::exit::CommandError;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use args::AppendArgs;

@@ -3,7 +3,8 @@
 use super::cell::FileState;
 use super::{AppendCell, ReadCell, StartCell, TailCell};
 use crate::meter::Spread;
-use crate::report::{Row, count, micros};
+use crate::report::Row;
+use crate::units::{count, micros};
 
 fn rate(of: &Spread) -> String {
     format!(

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use felix_uring_cli::CommandError;
+use felix_uring_protocol::exit::CommandError;
 use serde::{Deserialize, Serialize};
 
 use super::check::VALUE_HEAD_BYTES;

@@ -12,7 +12,7 @@ use tokio::task::spawn_local;
 use super::RunOutcome;
 use super::args::CacheArgs;
 use super::check::value_of;
-use super::session::{CachePlan, Reply, Session, connect};
+use crate::cache_client::{CachePlan, Reply, Session, connect};
 use crate::cpu::{process_cpu_seconds_of, thread_cpu_seconds};
 use crate::interrupt;
 use crate::meter::Latency;

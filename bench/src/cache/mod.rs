@@ -7,12 +7,10 @@ mod load;
 mod passes;
 mod puts;
 mod report;
-pub(crate) mod session;
 mod watchers;
 
 pub(crate) use args::{CacheArgs, Mix};
 pub(crate) use check::CacheVerify;
-pub(crate) use puts::read_back as read_back_puts;
 pub(crate) use report::CacheReport;
 
 use std::cell::RefCell;
@@ -22,25 +20,27 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
-use felix_uring_cli::{CommandError, Exit};
+use felix_uring_protocol::exit::{CommandError, Exit};
 use felix_uring_protocol::wire::client::messages::OwnedKind;
 use felix_uring_server::local_cluster::{Cluster, ShardedSpec};
 
-use crate::client::{ReadPlan, Target};
+use crate::cache_client::{CachePlan, connect};
+use crate::client::{ReadPlan, Target, connected, load_failed};
+use crate::cluster::{choose_program, spec_of_own, stop_cleanly};
 use crate::cpu::{CpuPlan, plan_cpus, resident_bytes, thread_cpu_seconds, usable_cpus};
-use crate::forward::{OWN_STREAM, choose_program, load_failed, metric, spec_of_own, stop_cleanly};
 use crate::interrupt;
+use crate::load::OWN_STREAM;
 use crate::meter::Latency;
+use crate::metrics::metric;
 use crate::place::random_u64;
-use crate::remote::{Remote, RemoteArgs, connected};
+use crate::remote::{Remote, RemoteArgs};
 use crate::report::{BrokerFacts, WithCluster, describe_host, ended_early};
 use crate::run_args::failed;
-use crate::transport::tokio_side::{block_on, block_on_cpu};
+use crate::runtime::{block_on, block_on_cpu};
 use crate::transport::{ServerProcess, Shape, Side, measure};
 use load::{EarlyEnd, Measured};
 use passes::{CompactionEffect, effect_of};
 use report::{CacheMemory, CacheRecovery};
-use session::{CachePlan, connect};
 
 /// How many times echoes and single gets alternate, so that a change in the host's speed affects both.
 const PROBE_ROUNDS: usize = 3;

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use felix_uring_server::admin;
 use serde::{Deserialize, Serialize};
 
-use crate::forward::metric;
 use crate::meter::{Latency, LatencySummary};
+use crate::metrics::metric;
 
 /// The polling interval.
 const STEP: Duration = Duration::from_millis(25);

@@ -4,24 +4,24 @@
 //! All are driven by one load loop with the same connections, the same number in flight and one record in each request,
 //! so that any difference comes from the brokers and the protocol. Each key's newest put is read back at the end.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use felix_uring_server::local_cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
 use super::args::CacheArgs;
-use super::session::{CachePlan, Session, connect};
 use super::start;
-use crate::client::{KEYS_OF_A_WRITER, LoadSpec, Protocol, key_of_put};
+use crate::cache_client::{CachePlan, read_back_puts};
+use crate::client::{KEYS_OF_A_WRITER, LoadSpec, Protocol};
+use crate::cluster::Destination;
 use crate::cpu::{CpuPlan, cpu_seconds};
-use crate::forward::{Destination, Edge, drive};
+use crate::load::{Edge, drive};
 use crate::meter::{Latency, LatencySummary, Spread};
 use crate::place::random_u64;
-use crate::record::parse_record;
-use crate::report::{Host, count, describe_host, micros};
-use crate::transport::tokio_side::block_on;
+use crate::report::{Host, describe_host};
+use crate::runtime::block_on;
+use crate::units::{count, micros};
 
 const SCHEMA: &str = "felix-bench-cache-puts/1";
 
@@ -104,7 +104,7 @@ pub(super) fn run(args: &CacheArgs, plan: &CpuPlan, dir: &Path) -> Result<PutsRe
         .map(|round| round.acknowledged)
         .sum();
     let owner = CachePlan::of(destination.cluster()?, usize::from(args.brokers) - 1)?;
-    let read_back = block_on(read_back(owner, run, next_writer, put))?;
+    let read_back = block_on(read_back_puts(owner, run, next_writer, put))?;
     destination.stop()?;
     let ratio = |a: &[PutsRound], b: &[PutsRound]| {
         Spread::of(a.iter().zip(b).map(|(a, b)| a.per_s / b.per_s))
@@ -165,48 +165,6 @@ fn kind_of(rounds: Vec<PutsRound>) -> OneKind {
         client_cpu_us: cpu(2),
         acknowledged: rounds.iter().map(|round| round.acknowledged).sum(),
     }
-}
-
-/// Checks that every key holds its newest put. A writer numbers its values, so its highest stored number tells how many
-/// puts it made; those counts must add up to `puts`. Returns the number of keys found.
-pub(crate) async fn read_back(plan: CachePlan, run: u64, writers: u32, puts: u64) -> Result<u64> {
-    let connection = connect(&plan).await?;
-    let mut session = Session::open(&plan, &connection).await?;
-    let (mut read, mut accounted) = (0, 0);
-    for writer in 0..writers {
-        let mut newest = BTreeMap::new();
-        for slot in 0..KEYS_OF_A_WRITER {
-            let key = key_of_put(writer, slot);
-            let Some(value) = session.value_of(&key).await? else {
-                continue;
-            };
-            let record = parse_record(&value)?;
-            let is_own = record.run == run && key_of_put(record.writer, record.sequence) == key;
-            ensure!(is_own, "{key} holds another record: {record:?}");
-            newest.insert(slot, record.sequence);
-        }
-        read += newest.len() as u64;
-        let Some(last) = newest.values().max().copied() else {
-            continue;
-        };
-        for (slot, sequence) in &newest {
-            ensure!(
-                sequence + KEYS_OF_A_WRITER > last,
-                "w{writer}-{slot} holds {sequence}, and {last} was put after it"
-            );
-        }
-        let expected = (last + 1).min(KEYS_OF_A_WRITER);
-        ensure!(
-            newest.len() as u64 == expected,
-            "keys of w{writer} are missing"
-        );
-        accounted += last + 1;
-    }
-    ensure!(
-        accounted == puts,
-        "{puts} puts were acknowledged, {accounted} are there"
-    );
-    Ok(read)
 }
 
 impl PutsReport {

@@ -7,7 +7,8 @@ use super::args::{CacheArgs, Mix};
 use super::check::CacheVerify;
 use super::passes::CompactionEffect;
 use crate::meter::LatencySummary;
-use crate::report::{Host, count, micros};
+use crate::report::Host;
+use crate::units::{count, micros};
 
 /// The name and version of the report's format.
 const SCHEMA: &str = "felix-bench-cache/1";

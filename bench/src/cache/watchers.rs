@@ -12,12 +12,14 @@ use serde::Serialize;
 use tokio::task::JoinSet;
 
 use super::args::CacheArgs;
-use super::session::{CachePlan, Reply, Session, WATCHES_OF_A_CONNECTION, connect};
 use super::start;
+use crate::cache_client::{CachePlan, Reply, Session, WATCHES_OF_A_CONNECTION, connect};
+use crate::cluster::stop_cleanly;
 use crate::cpu::{CpuPlan, cpu_seconds, resident_bytes};
 use crate::meter::{Latency, LatencySummary};
-use crate::report::{Host, describe_host, micros};
-use crate::transport::tokio_side::block_on_cpu;
+use crate::report::{Host, describe_host};
+use crate::runtime::block_on_cpu;
+use crate::units::micros;
 
 const WRITERS: u64 = 16;
 /// The pause between setting up the watches and the first put.
@@ -147,7 +149,7 @@ pub(super) fn run(
             host: describe_host(dir, plan),
         })
     })?;
-    crate::forward::stop_cleanly(&mut cluster)?;
+    stop_cleanly(&mut cluster)?;
     Ok(report)
 }
 

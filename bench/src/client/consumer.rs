@@ -23,7 +23,7 @@ use super::reader::ReadPlan;
 use super::tap::Tap;
 use super::token_file::TokenFile;
 use crate::interrupt;
-use crate::transport::tokio_side::block_on;
+use crate::runtime::block_on;
 use crate::verify::{Checkpoint, LiveCheck};
 
 /// Few enough subscriptions for the lowest `client-streams` of a broker.

@@ -27,7 +27,7 @@ use super::keys::ShardDraw;
 use super::spec::{LoadError, LoadReport, LoadSpec, Progress, Tally};
 use crate::cpu::{on_executor, thread_cpu_seconds};
 use crate::meter::Meter;
-use crate::relay::net;
+use crate::net;
 use crate::schedule::Schedule;
 use crate::sys;
 use crate::verify::Ledger;

@@ -13,7 +13,7 @@ use felix_uring_protocol::wire::client::{
 };
 
 use crate::record::parse_record;
-use crate::relay::frames::{self, ACK_BYTES};
+use crate::relay_frames::{self, ACK_BYTES};
 
 /// The kind of server and request that the load uses.
 #[derive(Debug, Clone)]
@@ -166,7 +166,7 @@ impl Protocol {
                 let frame = encode_message(&put).map_err(|error| error.to_string())?;
                 Ok([frame, Bytes::new()])
             }
-            Self::Relay => Ok([frames::header(section.len(), request_id), section]),
+            Self::Relay => Ok([relay_frames::header(section.len(), request_id), section]),
         }
     }
 }

@@ -24,12 +24,13 @@ use felix_uring_protocol::wire::client::{Features, ToClient};
 use felix_uring_protocol::wire::routing::Routing;
 use futures_util::future::try_join_all;
 
+use super::address::{HostAddr, ServerName};
 use super::gaps::Gaps;
+use super::layout::Layout;
 use super::protocol::{FelixNames, auth_message, refusal_text};
 use super::spec::{LoadError, Progress};
 use super::token_file::TokenFile;
-use crate::remote::{HostAddr, Layout, ServerName};
-use crate::transport::tokio_side::block_on;
+use crate::runtime::block_on;
 
 /// The read fails if the broker is silent for this long.
 const PATIENCE: Duration = Duration::from_secs(15);

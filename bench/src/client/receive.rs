@@ -10,7 +10,7 @@ use super::load::{Load, Retry};
 use super::protocol::{Protocol, Response, Verdict, refusal_text, verdict};
 use super::spec::LoadError;
 use super::token_file::TokenFile;
-use crate::relay::net;
+use crate::net;
 
 /// The most attempts to publish one batch.
 const MAX_ATTEMPTS: u32 = 8;

@@ -7,8 +7,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use felix_uring_protocol::exit::{CommandError, Exit};
 use serde::{Deserialize, Serialize};
 
+use super::address::ServerName;
 use super::alternation::Seat;
 use super::connection_tokens::ConnectionTokens;
 use super::gaps::Gaps;
@@ -18,7 +20,6 @@ use super::tap::Tap;
 use super::token_file::TokenFile;
 use crate::cpu::CpuShare;
 use crate::meter::Meter;
-use crate::remote::ServerName;
 use crate::schedule::{Pace, ScheduleReport};
 use crate::verify::Ledger;
 
@@ -300,4 +301,13 @@ impl Progress {
             sum.fetch_add(count - std::mem::replace(before, count), Ordering::Relaxed);
         }
     }
+}
+
+pub(crate) fn load_failed(error: LoadError) -> CommandError {
+    let exit = match &error {
+        LoadError::Unreachable { .. } => Exit::Unreachable,
+        LoadError::Refused(_) => Exit::Refused,
+        LoadError::Setup(_) | LoadError::Stopped => Exit::Failed,
+    };
+    CommandError::new(exit, error)
 }

@@ -13,7 +13,7 @@ impl TokenFile {
 
     /// The present token; `None` while the file is being replaced.
     pub(super) fn read(&self) -> Option<String> {
-        let token = felix_uring_cli::read_token(&self.0).ok()?;
+        let token = felix_uring_server::program::read_token(&self.0).ok()?;
         Some(token.expose().to_owned())
     }
 }

@@ -9,20 +9,21 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, value_parser};
-use felix_uring_cli::{CommandError, Exit};
+use felix_uring_protocol::exit::{CommandError, Exit};
 use serde::Serialize;
 
-use crate::cache::session::CachePlan;
+use crate::cache_client::CachePlan;
 use crate::client::{Gaps, LoadSpec, Progress, Tally, fetch_owners, follow_shard, run_load};
+use crate::cluster::{Destination, keep_leaders, read_back};
 use crate::cpu::{CpuPlan, plan_cpus, usable_cpus};
-use crate::forward::{Destination, ForwardArgs, Verify, manage, read_back};
-use crate::lose::{PATIENCE, wait_until};
+use crate::load::{LoadArgs, Verify};
 use crate::meter::Spread;
 use crate::place::random_u64;
 use crate::run_args::{OutputArgs, ServeArgs, failed};
 use crate::schedule::Pace;
 use crate::units::parse_rate;
 use crate::verify::{Ledger, VerifyCounts};
+use crate::wait::{PATIENCE, wait_until};
 use operations::{Operation, Pauses};
 
 const BATCH: u32 = 10;
@@ -111,11 +112,11 @@ fn measure(
     dir: &std::path::Path,
     out: &mut dyn Write,
 ) -> Result<FailoverReport> {
-    let cluster = ForwardArgs {
+    let cluster = LoadArgs {
         brokers: args.brokers,
         shards: args.shards,
         serve: args.serve.clone(),
-        ..ForwardArgs::of(&["--replicas=3", "--ack=quorum", "--catalog=etcd"])?
+        ..LoadArgs::of(&["--replicas=3", "--ack=quorum", "--catalog=etcd"])?
     };
     let cpus = usable_cpus();
     let mut plan = plan_cpus(&cpus, args.brokers.into(), 1);
@@ -135,8 +136,7 @@ fn measure(
         next_writer: 0,
     };
     // Leaders that return to the last victim would leave the next one between its choice and its death.
-    let keep_leaders = ["set", "cluster", "--return-after=0s"];
-    manage(run.destination.cluster()?, &keep_leaders)?;
+    keep_leaders(run.destination.cluster()?)?;
     let mut kills = Vec::new();
     for _ in 0..args.kills {
         let kill = run.kill_once()?;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use felix_uring_protocol::ids::{Name, NodeId};
 use felix_uring_protocol::wire::client::Features;
 use felix_uring_protocol::wire::client::messages::{Answer, CacheCondition};
 use felix_uring_server::local_cluster::{Cluster, NAMESPACE, ShardedSpec, TENANT};
@@ -16,13 +17,12 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::cache::session::{CachePlan, IDLE_TIMEOUT, Session, connect_with};
-use crate::client::{Gaps, Progress};
-use crate::forward::manage;
-use crate::lose::PATIENCE;
-use crate::remote::resolve;
+use crate::cache_client::{CachePlan, IDLE_TIMEOUT, Session, connect_with};
+use crate::client::{Gaps, Progress, resolve};
+use crate::cluster::move_leader;
+use crate::runtime::block_on;
 use crate::tenants::kinds::request;
-use crate::transport::tokio_side::block_on;
+use crate::wait::PATIENCE;
 
 /// The name of both the stream and the cache.
 const NAME: &str = "operations";
@@ -84,28 +84,13 @@ pub(super) fn sharded_spec() -> ShardedSpec {
 
 /// Makes a broker the leader of the stream and the cache.
 pub(super) fn move_to(cluster: &Cluster, node: usize) -> Result<()> {
-    let etcd = cluster.etcd().context("no etcd")?;
-    let (keys, to) = (etcd.keys()?, cluster.node(node).node_id());
+    let leader = NodeId::new(cluster.node(node).node_id())?;
     for kind in ["stream", "cache"] {
-        let name = format!("{kind}/{TENANT}/{NAMESPACE}/{NAME}");
-        let state = keys
-            .get(&format!("shard/{name}/00000"))
-            .with_context(|| format!("{name} has no shard"))?;
-        let leader = state["leader"]["node"].as_str().context("no leader")?;
-        if leader == to {
-            continue;
-        }
-        let shard = format!("{name}/0");
-        let timeout = format!("--timeout={}s", PATIENCE.as_secs());
-        let command = ["move", &shard, "--wait", &timeout];
-        let run = |flags: &[&str]| manage(cluster, &[&command, flags].concat());
-        let mut replicas = state["replicas"].as_array().into_iter().flatten();
-        if !replicas.any(|it| it.get("node").unwrap_or(it) == to) {
-            run(&["--from", leader, "--to", to])?;
-        }
-        run(&["--leader", to])?;
+        let shard = Name::parse_shard(&format!("{kind}/{TENANT}/{NAMESPACE}/{NAME}/0"));
+        let shard = shard.context("not the name of a shard")?;
+        move_leader(cluster, &shard, &leader)?;
     }
-    Ok(etcd.wait_in_sync(PATIENCE)?)
+    Ok(cluster.etcd().context("no etcd")?.wait_in_sync(PATIENCE)?)
 }
 
 /// The times between the successes of each operation.

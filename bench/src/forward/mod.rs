@@ -1,84 +1,43 @@
-//! The `forward` command: publishes, compares the rate with the relay probe's, and reports. It also *verifies* the run:
-//! every acknowledged record must be read back once, unchanged and in order.
+//! The `forward` command: publishes, compares the rate with the relay probe's, verifies the records, and reports.
 
-mod accounts;
-mod args;
-mod beside;
-mod bottleneck;
-mod cluster;
-mod drive;
-mod path;
-mod placement;
-mod readback;
-mod replay;
-mod replicas;
-mod result;
-mod rounds;
-mod running;
-mod stages;
-mod sustained;
-mod tail;
 mod turns;
-
-pub(crate) use accounts::metric;
-pub(crate) use args::{Ack, BROKER_SPIN_US, Durability, ForwardArgs, Verify, broker_spin_us};
-pub(crate) use beside::{BesideArgs, run_beside};
-pub(crate) use bottleneck::{Bottleneck, CoreLoad, Limit, SATURATED};
-pub(crate) use cluster::{Destination, choose_program, keys_for, spec_of_own};
-pub(crate) use cluster::{OWN_STREAM, manage, stop_cleanly};
-pub(crate) use drive::{Edge, drive};
-pub(crate) use path::{PathProbe, PathSample, one_outstanding};
-pub(crate) use placement::Placement;
-pub(crate) use readback::read_back;
-pub(crate) use readback::read_back_shard;
-pub(crate) use replicas::compare_replicas;
 
 use std::io::Write;
 use std::path::PathBuf;
-use std::time::Duration;
 
-use felix_uring_cli::{CommandError, Exit};
+use felix_uring_protocol::exit::{CommandError, Exit};
 
-use crate::client::LoadError;
-use crate::cpu::{CpuPlan, usable_cpus};
-use crate::interrupt;
-use crate::limits;
-use crate::place::WorkDir;
-use crate::remote::connected;
-use crate::report::{self, BrokerFacts, ReplicaCounts, RunReport, SCHEMA, Workload, describe_host};
-use crate::run_args::{SEGMENT_BYTES, failed};
-pub(crate) use replay::Replay;
-use rounds::Rounds;
-pub(crate) use running::Running;
-pub(crate) use sustained::{Point, Sustained};
-pub(crate) use tail::Tail;
+use crate::cpu::usable_cpus;
+use crate::load::{Ack, LoadArgs, Placement};
+use crate::publishing::{Running, on_own_cluster, verdict};
+use crate::report;
+use crate::run_args::failed;
 
-/// How long followers may take to catch up after the load.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum duration of each of two baseline measurements: the disk's raw write rate, and the CPU cost of a QUIC
-/// hop.
-const LIMITS_DURATION: Duration = Duration::from_secs(2);
-/// The size of each file that is written by the relay probe, or to measure the disk's raw write rate.
-const PROBE_FILE_BYTES: u64 = 256 << 20;
-/// The write rate that `least_bytes` assumes when it estimates the disk space that a run needs.
-const SLOW_BYTES_PER_S: f64 = 100e6;
-const SLOW_COMMITS_PER_S: f64 = 100.0;
-/// The write size for measuring the disk's raw write rate, if no broker reports its commit group size.
-const USUAL_GROUP_BYTES: u64 = 256 << 10;
-/// Writes in flight while the disk's raw write rate is measured. By default a core has as many commit groups in flight.
-const GROUPS_IN_FLIGHT: usize = 2;
+pub(crate) const FORWARD_HELP: &str = "Examples:\n  \
+    # Two brokers of its own; every batch is forwarded from one to the other\n  \
+    felix-bench forward\n\n  \
+    # The figure to quote: five rounds, each between two rounds of the relay probe\n  \
+    felix-bench forward --mtu 1500 --rounds 5 --json run.json\n\n  \
+    # This build to another one, in seven pairs of runs\n  \
+    felix-bench forward --mtu 1500 --rounds 7 --duration 2s --baseline-program old/felix-uring\n\n  \
+    # 100-byte records, 16 connections with one outstanding each, sent to their owner\n  \
+    felix-bench forward --direct --payload-bytes 100 --batch 1 --connections 16 --in-flight 1\n\n  \
+    # One record at a time, beside what the hops and the write of its path take by themselves\n  \
+    felix-bench forward --batch 1 --connections 1 --in-flight 1 --rounds 5\n\n  \
+    # On a fixed schedule: latency counts from the moment a batch was due\n  \
+    felix-bench forward --rate 50k --batch 10 --duration 30s\n\n  \
+    # Ten minutes with retention: verified as it goes, with disk, memory and lag over time\n  \
+    felix-bench forward --shards 256 --retention 16MiB --rounds 1 --duration 10m --no-probe\n\n  \
+    # A cluster that runs already, with the variables of the shell commands; Ctrl-C ends and reports\n  \
+    felix-bench forward stream/t1/default/load --rate 50k --rounds 1 --duration 8h --json run.json\n\n  \
+    # The same with flags, and with the brokers' own figures\n  \
+    felix-bench forward --addr a:5000,b:5000 --admin a:5002,b:5002 --ca ca.pem --token \"$TOKEN\" --stream load\n\n\
+    --in-flight counts unanswered batches of one connection: 16 connections with --in-flight 1 have\n\
+    16 outstanding in all, 8 with --in-flight 64 have 512. Exit status 0 means that everything\n\
+    acknowledged was found once, unchanged and in order; 5 that it was not; 1 that not all of it\n\
+    could be read.";
 
-/// Runs the benchmark once on a new cluster and returns its report, or an error if `verdict` fails the run.
-pub(crate) fn measure(args: &ForwardArgs) -> Result<RunReport, CommandError> {
-    args.check()?;
-    let run = on_own_cluster(args, &Placement::new(args, &usable_cpus()))?;
-    match verdict(args, &run) {
-        Exit::Done => Ok(run),
-        exit => Err(CommandError::new(exit, run.render())),
-    }
-}
-
-pub(crate) fn run_forward(args: &ForwardArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
+pub(crate) fn run_forward(args: &LoadArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
     args.check()?;
     if args.replay && args.rounds < 3 {
         eprintln!("felix-bench: warning: --replay reports nothing with fewer than three --rounds");
@@ -105,187 +64,10 @@ pub(crate) fn run_forward(args: &ForwardArgs, out: &mut dyn Write) -> Result<Exi
     Ok(verdict(args, &report))
 }
 
-fn files(args: &ForwardArgs) -> impl Iterator<Item = PathBuf> + '_ {
+fn files(args: &LoadArgs) -> impl Iterator<Item = PathBuf> + '_ {
     let recorded = args
         .record
         .as_ref()
         .map(|name| report::record_dir().join(format!("{name}.json")));
     args.output.json.iter().cloned().chain(recorded)
-}
-
-/// The exit status. A run fails if nothing was acknowledged, a record was not read back or does not match, or replicas
-/// differ. A run with retention also fails if a subscriber or a follower did not catch up.
-fn verdict(args: &ForwardArgs, report: &RunReport) -> Exit {
-    let is_equal = report.copies.as_ref().is_none_or(ReplicaCounts::is_equal);
-    if !report.verify.is_clean() || !is_equal {
-        return Exit::Damaged;
-    }
-    let unchecked =
-        args.verify_mode() != Verify::None && report.verify.checked < report.result.records;
-    let is_complete = report.sustained.as_ref().is_none_or(Sustained::is_complete);
-    match report.result.records == 0 || unchecked || report.caveats.has_unverified() || !is_complete
-    {
-        true => Exit::Failed,
-        false => Exit::Done,
-    }
-}
-
-fn on_own_cluster(args: &ForwardArgs, placed: &Placement) -> Result<RunReport, CommandError> {
-    // A run may write many GB, which the default action of a signal would leave behind.
-    interrupt::watch()?;
-    interrupt::check()?;
-    let mut dir = WorkDir::for_logs(
-        args.output.data_dir.as_deref(),
-        usize::from(args.cores_per_broker),
-        args.queue_depth as usize,
-    )?;
-    let has_retention = args.has_retention();
-    dir.require_space(least_bytes(args, has_retention))?;
-    if args.keep_data {
-        dir.keep();
-        eprintln!("felix-bench: the data stays in {}", dir.path().display());
-    }
-    let mut destination = Destination::start_placed(args, dir.path(), placed).map_err(failed)?;
-    connected(&destination.targets, args.connections.into());
-    let mut rounds = Rounds::new(args, placed, Some(&dir)).map_err(failed)?;
-    let ran = rounds.run(&mut destination);
-    interrupt::check()?;
-    ran.map_err(load_failed)?;
-    let ledger = rounds.ledger(destination.shards);
-    let watched = rounds.monitor.take().map(|it| it.finish(&ledger));
-    let (verified, sustained) = watched.transpose().map_err(failed)?.unzip();
-    if args.replicas > 1 {
-        destination
-            .wait_caught_up(CATCH_UP_TIMEOUT)
-            .map_err(failed)?;
-    }
-    let own = destination.cluster().map_err(failed)?;
-    let cluster = BrokerFacts::of_all(own).map_err(failed)?;
-    let probed_rate = args.rate.filter(|_| !args.no_probe);
-    let tail = probed_rate
-        .map(|_| Tail::of_brokers(own))
-        .transpose()
-        .map_err(failed)?;
-    let mode = args.verify_mode();
-    // Verifying by subscription needs running brokers; verifying their files needs stopped ones.
-    if mode != Verify::Subscribe {
-        destination.stop().map_err(failed)?;
-    }
-    let verify = verified.map_or_else(|| read_back(&destination, ledger, mode), Ok);
-    let verify = verify.map_err(failed)?;
-    destination.stop().map_err(failed)?;
-    let tail = tail
-        .zip(probed_rate)
-        .map(|(tail, rate)| tail.with_raw_writes(dir.path(), args, rate));
-    let tail = tail.transpose().map_err(failed)?;
-    let mut report = rounds.report(&destination);
-    report.verify = verify;
-    if args.replicas > 1 {
-        let copies = replicas::compare(&destination, &args.stream_shards(), has_retention);
-        report.copies = Some(copies.map_err(failed)?);
-    }
-    if !args.no_probe {
-        add_limits(args, &placed.first_hop(args), &dir, &rounds, &mut report).map_err(failed)?;
-    }
-    complete(args, placed, &mut report, dir.path().to_path_buf());
-    report.caveats.warnings = rounds.account_warnings();
-    let run = RunReport {
-        cluster,
-        packet_bytes: rounds.packet_bytes(),
-        forwarded_share: rounds.forwarded_share(),
-        bottleneck: Some(rounds.bottleneck(&report.result)),
-        tail,
-        replay: rounds.replay(),
-        sustained,
-        ..report
-    };
-    Ok(run.with_advice())
-}
-
-/// A lower bound on the disk space that a run needs, assuming a slow host. A faster host writes more, so free space is
-/// also checked during the run.
-fn least_bytes(args: &ForwardArgs, has_retention: bool) -> u64 {
-    let segments = u64::from(args.brokers) * u64::from(args.cores_per_broker) * SEGMENT_BYTES;
-    let probes = if args.no_probe {
-        0
-    } else {
-        (u64::from(args.replicas) + 1) * PROBE_FILE_BYTES
-    };
-    let seconds = (args.warmup + args.duration).as_secs_f64() * f64::from(args.rounds);
-    let in_flight = f64::from(args.connections) * f64::from(args.in_flight) * f64::from(args.batch);
-    let records_per_s = (in_flight * SLOW_COMMITS_PER_S).min(args.rate.unwrap_or(f64::INFINITY));
-    let bytes_per_s = records_per_s * args.payload_bytes as f64 * f64::from(args.replicas);
-    let logs = if !has_retention {
-        bytes_per_s.min(SLOW_BYTES_PER_S) * seconds
-    } else {
-        0.0
-    };
-    (logs as u64).saturating_add(segments + probes)
-}
-
-fn add_limits(
-    args: &ForwardArgs,
-    plan: &CpuPlan,
-    dir: &WorkDir,
-    rounds: &Rounds,
-    report: &mut RunReport,
-) -> anyhow::Result<()> {
-    let group = rounds
-        .group_bytes()
-        .unwrap_or(USUAL_GROUP_BYTES)
-        .next_multiple_of(4096);
-    let duration = LIMITS_DURATION.min(args.duration);
-    let disk = limits::disk(dir.path(), group, GROUPS_IN_FLIGHT, duration)?;
-    let hop = limits::hop(dir.path(), plan.client, plan.brokers[0][0], duration)?;
-    let bound = limits::bound_mb_per_s(disk.mb_per_s, hop.cpu_s_per_gb, args.hops(), plan.distinct);
-    let l = &mut report.limits;
-    l.disk_append_mb_per_s = Some(disk.mb_per_s);
-    l.disk_write_bytes = Some(group);
-    l.quic_cpu_s_per_gb = Some(hop.cpu_s_per_gb);
-    l.bound_mb_per_s = Some(bound);
-    l.bound_ratio = Some(report.result.mb_per_s / bound);
-    Ok(())
-}
-
-fn complete(args: &ForwardArgs, placed: &Placement, report: &mut RunReport, data_dir: PathBuf) {
-    report.schema = SCHEMA.to_string();
-    report.host = describe_host(&data_dir, &placed.plan);
-    report.host.placement.pop();
-    report.host.placement.push(placed.load.clone());
-    let shards = report.workload.shards;
-    for broker in &mut report.brokers {
-        if broker.role == "idle" && broker.appended_bytes > 0 {
-            broker.role = "follower".into();
-        }
-    }
-    report.workload = Workload {
-        mode: args.mode().to_string(),
-        payload_bytes: args.payload_bytes,
-        batch: args.batch,
-        connections: u64::from(args.connections),
-        streams: u64::from(args.streams),
-        in_flight: u64::from(args.in_flight),
-        rate: args.rate,
-        brokers: u64::from(args.brokers),
-        cores_per_broker: u64::from(args.cores_per_broker),
-        replicas: u64::from(args.replicas),
-        shards,
-        durability: match args.durability {
-            Durability::Fsync => "fsync".to_string(),
-        },
-        ack: args.ack.name().into(),
-        duration_s: report.workload.duration_s,
-        warmup_s: args.warmup.as_secs_f64(),
-        rounds: report.rounds.len() as u64,
-        broker_flags: args.serve.serve_flags.clone(),
-    };
-}
-
-pub(crate) fn load_failed(error: LoadError) -> CommandError {
-    let exit = match &error {
-        LoadError::Unreachable { .. } => Exit::Unreachable,
-        LoadError::Refused(_) => Exit::Refused,
-        LoadError::Setup(_) | LoadError::Stopped => Exit::Failed,
-    };
-    CommandError::new(exit, error)
 }

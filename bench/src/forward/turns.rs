@@ -5,15 +5,18 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Instant;
 
-use felix_uring_cli::{CommandError, Exit};
+use felix_uring_protocol::exit::{CommandError, Exit};
 use serde::Serialize;
 
-use super::{ForwardArgs, Placement, files, measure};
+use super::files;
 use crate::client::Seat;
 use crate::cpu::usable_cpus;
+use crate::load::{LoadArgs, Placement};
 use crate::meter::Spread;
-use crate::report::{RunReport, SCHEMA, count, describe_brokers, write_json};
+use crate::publishing::measure;
+use crate::report::{RunReport, SCHEMA, describe_brokers, write_json};
 use crate::run_args::failed;
+use crate::units::count;
 
 /// Two runs that took turns.
 #[derive(Serialize)]
@@ -39,16 +42,16 @@ struct TurnsReport {
 
 /// Runs `--rounds` pairs. Each run starts a new cluster, measures once, and skips the relay probe.
 pub(super) fn run(
-    args: &ForwardArgs,
+    args: &LoadArgs,
     baseline: &Path,
     out: &mut dyn Write,
 ) -> Result<Exit, CommandError> {
-    let one_round = ForwardArgs {
+    let one_round = LoadArgs {
         rounds: 1,
         no_probe: true,
         ..args.clone()
     };
-    let baseline = ForwardArgs {
+    let baseline = LoadArgs {
         broker_program: Some(baseline.into()),
         ..one_round.clone()
     };
@@ -83,7 +86,7 @@ pub(super) fn run(
     Ok(Exit::Done)
 }
 
-fn measure_both(loads: [&ForwardArgs; 2]) -> Result<[RunReport; 2], CommandError> {
+fn measure_both(loads: [&LoadArgs; 2]) -> Result<[RunReport; 2], CommandError> {
     let [first, second] = loads;
     if first.whole_runs || first.has_retention() {
         // In short turns, each cluster would zero, trim and rewrite its segments at the other's expense.
@@ -92,7 +95,7 @@ fn measure_both(loads: [&ForwardArgs; 2]) -> Result<[RunReport; 2], CommandError
     let threads = Placement::new(first, &usable_cpus()).load.len();
     let seats = Seat::pair(threads, first.rate.is_some());
     let run = |side: usize| {
-        let seated = ForwardArgs {
+        let seated = LoadArgs {
             seat: Some(seats[side].clone()),
             ..loads[side].clone()
         };

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum, value_parser};
 use serde::Serialize;
 
-use crate::forward::Ack;
+use crate::load::Ack;
 use crate::record::RECORD_HEADER_BYTES;
 use crate::run_args::{OutputArgs, ServeArgs};
 use crate::units::parse_bytes;

@@ -18,7 +18,7 @@ use futures_util::future::{join_all, try_join_all};
 
 use super::workers::{Claimed, Queue};
 use crate::client::{ReadPlan, StreamWidth};
-use crate::forward::keys_for;
+use crate::cluster::keys_for;
 use crate::place::random_u64;
 use crate::record::RecordMaker;
 

@@ -15,18 +15,19 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::Result;
-use felix_uring_cli::{CommandError, Exit};
+use felix_uring_protocol::exit::{CommandError, Exit};
 use felix_uring_protocol::wire::client::messages::OwnedKind;
 use felix_uring_server::local_cluster::{Cluster, ShardedSpec};
 
-use crate::client::{ReadPlan, fetch_width};
+use crate::client::{ReadPlan, fetch_width, load_failed};
+use crate::cluster::{choose_program, spec_of_own, stop_cleanly};
 use crate::cpu::{CpuPlan, cpu_seconds, plan_cpus, usable_cpus};
-use crate::forward::{OWN_STREAM, choose_program, load_failed, spec_of_own, stop_cleanly};
 use crate::interrupt;
+use crate::load::OWN_STREAM;
 use crate::remote::{Remote, RemoteArgs};
 use crate::report::{BrokerFacts, WithCluster, describe_host};
 use crate::run_args::failed;
-use crate::transport::tokio_side::block_on_cpu;
+use crate::runtime::block_on_cpu;
 use broker::BrokerQueue;
 
 pub(crate) fn run_group(

@@ -4,7 +4,8 @@ use serde::Serialize;
 
 use super::args::{Phase, Workload};
 use crate::meter::LatencySummary;
-use crate::report::{Host, count, micros, percentiles};
+use crate::report::{Host, percentiles};
+use crate::units::{count, micros};
 
 const SCHEMA: &str = "felix-bench-group/1";
 

@@ -15,7 +15,7 @@ use super::server::Server;
 use super::tls::Session;
 use crate::client::{KeyArgs, ShardDraw};
 use crate::cpu::thread_cpu_seconds;
-use crate::forward::ForwardArgs;
+use crate::load::LoadArgs;
 use crate::meter::{Latency, Meter};
 use crate::place::random_u64;
 use crate::record::RecordMaker;
@@ -160,7 +160,7 @@ impl Operation {
 }
 
 /// Gives each of the keys a value, so that no get misses.
-fn fill_keys(server: &Server, args: &ForwardArgs, maker: &RecordMaker) -> Result<()> {
+fn fill_keys(server: &Server, args: &LoadArgs, maker: &RecordMaker) -> Result<()> {
     let mut conn = Connection::open(server, 0)?;
     for key in 0..args.shards {
         let header = Operation::Put.header(server.peer, 0, key, maker.payload_bytes());
@@ -181,7 +181,7 @@ fn fill_keys(server: &Server, args: &ForwardArgs, maker: &RecordMaker) -> Result
 /// Runs the workload on the calling thread, and checks that the server holds the appends that it acknowledged.
 pub(super) fn run(
     server: &Server,
-    args: &ForwardArgs,
+    args: &LoadArgs,
     keys: KeyArgs,
     operation: Operation,
 ) -> Result<Sample> {

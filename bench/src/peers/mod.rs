@@ -1,5 +1,6 @@
 //! The `peers` command: compares durable publishes, reads and consumer groups of Redis Streams, NATS JetStream and this broker, run in turn.
 
+mod consume;
 mod group;
 mod load;
 mod protocol;
@@ -9,24 +10,27 @@ mod report;
 mod server;
 mod tls;
 
+pub(crate) use consume::{ConsumeArgs, run_consume};
+
 use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, ValueEnum};
-use felix_uring_cli::{CommandError, Exit};
+use felix_uring_protocol::exit::{CommandError, Exit};
 use serde::{Deserialize, Serialize};
 
 use crate::chart;
 use crate::client::KeyArgs;
 use crate::cpu::{CpuPlan, usable_cpus};
-use crate::forward::{ForwardArgs, Placement, measure};
 use crate::group::{GroupArgs, Phase, Workload, on_own_cluster};
-use crate::report::{count, describe_brokers, describe_host, started_brokers};
+use crate::load::{LoadArgs, Placement};
+use crate::publishing::measure;
+use crate::report::{describe_brokers, describe_host, started_brokers};
 use crate::run_args::{OutputArgs, ServeArgs, failed};
-use crate::transport::tokio_side::block_on_cpu;
-use crate::units::parse_duration;
+use crate::runtime::block_on_cpu;
+use crate::units::{count, parse_duration};
 use load::Operation;
 use protocol::Peer;
 use reads::Reading;
@@ -190,7 +194,7 @@ impl System {
 }
 
 pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, CommandError> {
-    let mut load = ForwardArgs {
+    let mut load = LoadArgs {
         broker_program: args.broker_program.clone(),
         keys: args.keys,
         is_confined: true,
@@ -198,7 +202,7 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
         warmup: args.warmup,
         output: args.output.clone(),
         serve: args.serve.clone(),
-        ..ForwardArgs::of(&["--direct", "--brokers=1", "--rounds=1", "--no-probe"])
+        ..LoadArgs::of(&["--direct", "--brokers=1", "--rounds=1", "--no-probe"])
             .map_err(CommandError::failed)?
     };
     load.check()?;
@@ -213,12 +217,12 @@ pub(crate) fn run_peers(args: &PeersArgs, out: &mut dyn Write) -> Result<Exit, C
     }
     let plan = Placement::new(&load, &usable_cpus()).plan;
     report.host = describe_host(args.output.work_dir(1)?.path(), &plan);
-    let turn = |system: System, load: &ForwardArgs| {
+    let turn = |system: System, load: &LoadArgs| {
         let dir = args.output.work_dir(1)?;
         dir.sync().map_err(failed)?;
         let Some(peer) = system.peer() else {
             let direct = system == System::Direct;
-            let load = ForwardArgs {
+            let load = LoadArgs {
                 direct,
                 brokers: if direct { 1 } else { 2 },
                 ..load.clone()
@@ -319,7 +323,7 @@ fn in_turns(
 
 fn compare_reads(
     args: &PeersArgs,
-    load: &ForwardArgs,
+    load: &LoadArgs,
     reading: Reading,
     shape: &str,
 ) -> Result<ShapeReport, CommandError> {

@@ -13,11 +13,12 @@ use super::server::Server;
 use super::{PeersArgs, System, redis_reads};
 use crate::cache::{self, CacheArgs};
 use crate::client::LoadSpec;
+use crate::cluster::Destination;
 use crate::cpu::{CpuPlan, process_cpu_seconds_of};
-use crate::forward::{Destination, ForwardArgs, Placement, drive};
+use crate::load::{LoadArgs, Placement, drive};
 use crate::place::random_u64;
+use crate::runtime::block_on_cpu;
 use crate::subscribe::{self, SubscribeArgs};
-use crate::transport::tokio_side::block_on_cpu;
 
 const CACHE_KEYS: u32 = 10_000;
 const SUBSCRIBERS: u32 = 10;
@@ -55,11 +56,11 @@ impl Reading {
         self,
         system: System,
         args: &PeersArgs,
-        load: &ForwardArgs,
+        load: &LoadArgs,
         dir: &Path,
     ) -> Result<Sample> {
         let is_direct = system != System::Forwarded;
-        let load = &ForwardArgs {
+        let load = &LoadArgs {
             direct: is_direct,
             brokers: if is_direct { 1 } else { 2 },
             ..load.clone()
@@ -75,7 +76,7 @@ impl Reading {
             };
         };
         let server = Server::start(system, dir, plan.brokers[0][0])?;
-        let on_keys = ForwardArgs {
+        let on_keys = LoadArgs {
             shards: CACHE_KEYS,
             ..load.clone()
         };
@@ -92,8 +93,8 @@ impl Reading {
     }
 }
 
-/// Publishes the load, and reads it with the command `consume` at once.
-fn replay(load: &ForwardArgs, placed: &Placement, dir: &Path) -> Result<Sample> {
+/// Publishes the load, and reads it back at once from another process, through a pipe.
+fn replay(load: &LoadArgs, placed: &Placement, dir: &Path) -> Result<Sample> {
     let mut destination = Destination::start_placed(load, dir, placed)?;
     let spec = LoadSpec {
         connections: load.connections.into(),
@@ -114,14 +115,14 @@ fn replay(load: &ForwardArgs, placed: &Placement, dir: &Path) -> Result<Sample> 
     consume
         .args(["-c", &placed.plan.client.to_string()])
         .arg(std::env::current_exe()?)
-        .arg("broker-consume")
+        .arg("replay-consumer")
         .arg(format!(
             "{kind}/{}/{}/{}",
             names.tenant, names.namespace, names.stream
         ))
-        .env("FELIX_BROKERS", cluster.node(0).client_addr().to_string())
-        .env("FELIX_CA_FILE", cluster.ca())
-        .env("FELIX_SERVER_NAME", "localhost")
+        .arg(format!("--broker={}", cluster.node(0).client_addr()))
+        .arg("--authority")
+        .arg(cluster.ca())
         .env("FELIX_AUTH_TOKEN", &names.token)
         .stdout(Stdio::piped());
     let cpu_seconds = |pid| process_cpu_seconds_of(pid).unwrap_or(0.0);
@@ -146,7 +147,7 @@ fn replay(load: &ForwardArgs, placed: &Placement, dir: &Path) -> Result<Sample> 
     Ok(sample)
 }
 
-fn fan_out(load: &ForwardArgs, plan: &CpuPlan, dir: &Path) -> Result<Sample> {
+fn fan_out(load: &LoadArgs, plan: &CpuPlan, dir: &Path) -> Result<Sample> {
     let args = SubscribeArgs {
         subscribers: SUBSCRIBERS,
         payload_bytes: load.payload_bytes,
@@ -172,7 +173,7 @@ fn fan_out(load: &ForwardArgs, plan: &CpuPlan, dir: &Path) -> Result<Sample> {
     })
 }
 
-fn use_cache(mix: &str, load: &ForwardArgs, plan: &CpuPlan, dir: &Path) -> Result<Sample> {
+fn use_cache(mix: &str, load: &LoadArgs, plan: &CpuPlan, dir: &Path) -> Result<Sample> {
     let connections = usize::from(load.connections);
     let args = CacheArgs {
         brokers: load.brokers,

@@ -9,7 +9,7 @@ use super::load::Connection;
 use super::report::Sample;
 use super::server::Server;
 use crate::cpu::thread_cpu_seconds;
-use crate::forward::ForwardArgs;
+use crate::load::LoadArgs;
 use crate::meter::Meter;
 use crate::place::random_u64;
 use crate::record::RecordMaker;
@@ -59,7 +59,7 @@ impl Reader {
 }
 
 /// Reads the streams of `load` from their start, one after another. `stored` is the number of their records.
-pub(super) fn replay(server: &Server, load: &ForwardArgs, stored: u64) -> Result<Sample> {
+pub(super) fn replay(server: &Server, load: &LoadArgs, stored: u64) -> Result<Sample> {
     let mut reader = Reader::open(server, load.payload_bytes)?;
     let (began, server_cpu_s, load_cpu_s) =
         (Instant::now(), server.cpu_seconds(), thread_cpu_seconds());
@@ -104,7 +104,7 @@ fn read_page(reader: &mut Reader, deadline: Instant) -> Result<()> {
 
 /// One publisher has `load.in_flight` batches that not all of the `subscribers` have received. The rate counts each
 /// subscriber's records.
-pub(super) fn fan_out(server: &Server, load: &ForwardArgs, subscribers: u32) -> Result<Sample> {
+pub(super) fn fan_out(server: &Server, load: &LoadArgs, subscribers: u32) -> Result<Sample> {
     let maker = RecordMaker::new(random_u64(), load.payload_bytes as usize);
     let header = server.peer.append_header(0, 0, maker.payload_bytes());
     let mut publisher = Connection::open(server, 0)?;

@@ -9,7 +9,8 @@ use super::System;
 use crate::chart;
 use crate::group::PhaseResult;
 use crate::meter::{LatencySummary, Spread};
-use crate::report::{Host, RunReport, count, micros};
+use crate::report::{Host, RunReport};
+use crate::units::{count, micros};
 
 pub(crate) const SCHEMA: &str = "felix-bench-peers/1";
 

@@ -108,7 +108,7 @@ mod tests {
     use rustls::{ServerConnection, StreamOwned};
 
     use super::*;
-    use crate::relay::net::now_s;
+    use crate::net::now_s;
 
     /// A session, and a thread that reads `bytes` bytes from it, sends them back, and ends the session.
     fn echo(bytes: usize) -> (Session, TcpStream, std::thread::JoinHandle<()>) {

@@ -10,8 +10,8 @@ use clap::Args;
 use felix_uring_server::quic::{ConnId, Pump, PumpEvent};
 use shard_executor::rt;
 
-use super::net::{self, End, INGRESS_ID, ListenerArgs};
 use crate::client::wait;
+use crate::net::{self, End, INGRESS_ID, ListenerArgs};
 
 /// Reading from a stream pauses while this many of its bytes wait to be sent.
 const AHEAD_BYTES: usize = 8 << 20;

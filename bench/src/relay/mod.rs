@@ -5,15 +5,12 @@
 //! cipher, certificates, payloads and outstanding batches are those of the broker run it is compared with, so the
 //! difference is the cost of the broker's logic.
 
-pub(crate) mod frames;
 mod ingress;
 mod journal;
-pub(crate) mod net;
 mod owner;
 mod pair;
 
 pub(crate) use ingress::{IngressArgs, run_ingress};
-pub(crate) use net::ListenerArgs;
 pub(crate) use owner::{OwnerArgs, run_owner};
 pub(crate) use pair::{RelayPair, RelayPlan};
 pub(crate) use pair::{Starter, start_server};

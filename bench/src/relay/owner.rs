@@ -18,11 +18,11 @@ use felix_uring_server::quic::{
 };
 use shard_executor::rt;
 
-use super::frames::{self, HEADER_BYTES, MAX_BODY_BYTES};
 use super::journal::Journal;
-use super::net::{self, End, OWNER_ID, TlsFiles};
 use crate::client::{Response, ResponseDecoder};
 use crate::cpu::on_executor;
+use crate::net::{self, End, OWNER_ID, TlsFiles};
+use crate::relay_frames::{self, HEADER_BYTES, MAX_BODY_BYTES};
 
 /// The most bytes in one durable write, as in a broker's commit group.
 const GROUP_BYTES: usize = 1 << 20;
@@ -277,13 +277,13 @@ impl Owner {
     }
 
     fn acknowledge(&mut self, answer: &Answer) {
-        let frame = frames::ack(answer.id, answer.position);
+        let frame = relay_frames::ack(answer.id, answer.position);
         // Fails only if the connection has closed, and then no answer is needed.
         let _ = self.pump.send(answer.to.0, answer.to.1, frame);
     }
 
     fn ship(&mut self, id: u64, body: Vec<Bytes>) {
-        let header = frames::header(body.iter().map(Bytes::len).sum(), id);
+        let header = relay_frames::header(body.iter().map(Bytes::len).sum(), id);
         for replica in &self.replicas {
             let parts = std::iter::once(header.clone()).chain(body.iter().cloned());
             // Fails only if the replica's connection has just closed, which `on_event` then reports.

@@ -9,8 +9,8 @@ use anyhow::{Context, Result, bail};
 use felix_uring_protocol::ids::NodeId;
 use felix_uring_server::local_cluster::{Authority, ChildProcess, ChildSpec};
 
-use super::net::{INGRESS_ID, OWNER_ID};
 use crate::cpu::process_cpu_seconds_of;
+use crate::net::{INGRESS_ID, OWNER_ID};
 
 /// The start-up timeout. An owner spends most of its start filling its data file with zeros.
 const START_TIMEOUT: Duration = Duration::from_secs(30);

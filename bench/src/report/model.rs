@@ -7,10 +7,12 @@ use std::collections::BTreeMap;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use super::bottleneck::Bottleneck;
+use super::replay::Replay;
+use super::sustained::Sustained;
+use super::tail::Tail;
 use super::tuning::Tuning;
 use super::{BrokerFacts, Caveats};
-use crate::forward::{Bottleneck, Replay, Sustained, Tail};
-use crate::merge::Mergeable;
 use crate::meter::{LatencySummary, SeriesPoint, Spread};
 use crate::verify::VerifyCounts;
 
@@ -319,4 +321,20 @@ pub(crate) struct Host {
     pub placement: Vec<Vec<usize>>,
     /// Whether this is an optimised build.
     pub optimised: bool,
+}
+
+/// What a report must hold to be merged.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Mergeable {
+    /// The ids of the runs in the report, so that none counts twice.
+    pub runs: Vec<String>,
+    pub rounds: Vec<RoundDetail>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct RoundDetail {
+    /// Seconds since 1970.
+    pub started_s: f64,
+    /// Each latency in nanoseconds that occurred, and how often.
+    pub histogram: Vec<(u64, u64)>,
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use felix_uring_cli::CommandError;
+use felix_uring_protocol::exit::CommandError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

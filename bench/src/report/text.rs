@@ -5,6 +5,7 @@ use std::fmt::{Display, Write};
 use super::Row;
 use super::model::RunReport;
 use crate::meter::{LatencySummary, Spread};
+use crate::units::{count, micros};
 
 /// With more shards than this, the text gives only the lowest and highest per-shard record count.
 const LISTED_SHARDS: usize = 16;
@@ -281,28 +282,6 @@ pub(crate) fn percentiles(l: &LatencySummary) -> String {
     )
 }
 
-/// Formats a number of microseconds in us, ms or s, depending on its size.
-pub(crate) fn micros(us: f64) -> String {
-    match us {
-        us if us < 1_000.0 => format!("{us:.0} us"),
-        us if us < 1e6 => format!("{:.2} ms", us / 1e3),
-        us => format!("{:.2} s", us / 1e6),
-    }
-}
-
-/// Formats a whole number with thousands separators.
-pub(crate) fn count(n: f64) -> String {
-    let digits = format!("{:.0}", n.max(0.0));
-    let mut out = String::new();
-    for (i, digit) in digits.chars().enumerate() {
-        if i > 0 && (digits.len() - i) % 3 == 0 {
-            out.push(',');
-        }
-        out.push(digit);
-    }
-    out
-}
-
 fn forwarded(share: f64) -> String {
     format!("forwarded     {:.1} % of the publishes\n", 100.0 * share)
 }
@@ -315,15 +294,6 @@ pub(crate) fn checked(records: u64, is_clean: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn numbers_read_well() {
-        assert_eq!(count(1_234_567.4), "1,234,567");
-        assert_eq!(count(999.0), "999");
-        assert_eq!(micros(12.4), "12 us");
-        assert_eq!(micros(1_250.0), "1.25 ms");
-        assert_eq!(micros(2e6), "2.00 s");
-    }
 
     #[test]
     fn failures_appear_in_the_text() {

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::Serialize;
 
 use super::RunReport;
-use crate::forward::{Bottleneck, CoreLoad, Limit, SATURATED};
+use super::bottleneck::{Bottleneck, CoreLoad, Limit, SATURATED};
 
 /// A queue held a core back if so many of its disk operations waited on average. A single reader reaches this if it
 /// mostly waits; with fewer waits, a deeper queue gains too little to measure.

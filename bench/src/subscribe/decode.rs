@@ -8,7 +8,7 @@ use felix_uring_protocol::wire::client::messages::Answer;
 use felix_uring_protocol::wire::client::{FrameReader, Payloads, ReadLimits, ToClient};
 
 use crate::client::next_frame;
-use crate::relay::frames::HEADER_BYTES;
+use crate::relay_frames::HEADER_BYTES;
 
 /// A decoded message for a subscriber.
 #[derive(Debug)]

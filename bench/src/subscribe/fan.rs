@@ -27,8 +27,8 @@ use crate::client::{
 };
 use crate::cpu::{cpu_seconds, on_executor, resident_bytes, thread_cpu_seconds};
 use crate::interrupt;
+use crate::net::End;
 use crate::record::RecordMaker;
-use crate::relay::net::End;
 
 /// The longest that the event loop sleeps while it waits for packets.
 const TICK: Duration = Duration::from_millis(10);

@@ -10,6 +10,7 @@ use super::args::SubscribeArgs;
 use super::check::FanoutVerify;
 use super::spec::FanSpec;
 use super::{Broker, round};
+use crate::cluster::stop_cleanly;
 use crate::cpu::CpuPlan;
 use crate::report::{Host, describe_host};
 
@@ -70,7 +71,7 @@ pub(super) fn measure(
         ..broker.spec.clone()
     };
     let measured = round(&spec)?;
-    crate::forward::stop_cleanly(&mut broker.cluster)?;
+    stop_cleanly(&mut broker.cluster)?;
     let idle = measured.idle;
     let each = |from: u64, to: u64, count: u32| to.saturating_sub(from) as f64 / f64::from(count);
     Ok(IdleReport {

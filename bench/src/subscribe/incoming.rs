@@ -10,7 +10,7 @@ use felix_uring_protocol::wire::client::messages::Answer;
 use super::decode::Delivery;
 use super::fan::{Fan, Stage};
 use crate::client::{Response, next_frame};
-use crate::relay::net::{self, End};
+use crate::net::{self, End};
 
 impl Fan {
     pub(super) fn on_readable(&mut self, end: End, now: Instant) -> Result<()> {

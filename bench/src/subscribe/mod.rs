@@ -20,20 +20,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
-use felix_uring_cli::{CommandError, Exit};
+use felix_uring_protocol::exit::{CommandError, Exit};
 use felix_uring_protocol::wire::client::messages::OwnedKind;
 use felix_uring_server::local_cluster::{Cluster, ClusterSpec, ShardedSpec};
 
-use crate::client::{Protocol, ReadPlan, trust};
+use crate::baseline::{PathProbe, PathSample};
+use crate::client::{Protocol, ReadPlan, load_failed, trust};
+use crate::cluster::{choose_program, spec_of_own, stop_cleanly};
 use crate::cpu::{CpuPlan, plan_cpus, usable_cpus};
-use crate::forward::{
-    OWN_STREAM, PathProbe, PathSample, broker_spin_us, choose_program, load_failed, spec_of_own,
-    stop_cleanly,
-};
 use crate::interrupt;
+use crate::load::OWN_STREAM;
 use crate::remote::{Remote, RemoteArgs};
 use crate::report::{BrokerFacts, WithCluster, describe_host, ended_early};
-use crate::run_args::failed;
+use crate::run_args::{broker_spin_us, failed};
 use fan::round;
 use spec::{FanReport, FanSpec};
 

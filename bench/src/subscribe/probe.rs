@@ -16,10 +16,9 @@ use felix_uring_server::quic::{Pump, PumpEvent};
 use shard_executor::rt;
 
 use crate::client::wait;
+use crate::net::{self, End, ListenerArgs};
 use crate::relay::Starter;
-use crate::relay::frames::{self, HEADER_BYTES, MAX_BODY_BYTES};
-use crate::relay::net::End;
-use crate::relay::net::{self, ListenerArgs};
+use crate::relay_frames::{self, HEADER_BYTES, MAX_BODY_BYTES};
 
 /// First byte of a publisher's stream.
 pub(super) const PUBLISHER: u8 = b'P';
@@ -98,7 +97,7 @@ impl Fanout {
             for at in 0..self.subscribers.len() {
                 self.send(self.subscribers[at], frame.clone());
             }
-            self.send(end, frames::ack((&frame[4..]).get_u64(), 0));
+            self.send(end, relay_frames::ack((&frame[4..]).get_u64(), 0));
         }
         if is_open {
             // Keep the capacity above zero: `is_new` takes zero to mean that the stream's first byte is still unread.

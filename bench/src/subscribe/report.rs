@@ -7,9 +7,10 @@ use super::FanRounds;
 use super::args::SubscribeArgs;
 use super::check::FanoutVerify;
 use super::spec::FanReport;
-use crate::forward::one_outstanding;
+use crate::baseline::one_outstanding;
 use crate::meter::{Latency, LatencySummary, Spread};
-use crate::report::{Host, OneOutstanding, count, micros};
+use crate::report::{Host, OneOutstanding};
+use crate::units::{count, micros};
 
 /// The name and version of the report's format.
 const SCHEMA: &str = "felix-bench-subscribe/1";

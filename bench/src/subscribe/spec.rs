@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use super::check::FanoutVerify;
 use super::idle::IdleReport;
-use crate::client::Protocol;
+use crate::client::{Protocol, ServerName};
 use crate::meter::Latency;
-use crate::remote::ServerName;
 
 #[derive(Clone)]
 pub(super) struct FanSpec {

@@ -12,15 +12,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, value_parser};
-use felix_uring_cli::{CommandError, Exit};
+use felix_uring_protocol::exit::{CommandError, Exit};
 
 use crate::chart;
 use crate::cpu::usable_cpus;
-use crate::forward::{Ack, ForwardArgs, Placement, measure};
+use crate::load::{Ack, LoadArgs, Placement};
+use crate::publishing::measure;
 use crate::remote::RemoteArgs;
-use crate::report::{BrokerFacts, Workload, count, describe_host, several, started_brokers};
+use crate::report::{BrokerFacts, Workload, describe_host, several, started_brokers};
 use crate::run_args::{OutputArgs, ServeArgs, failed};
-use crate::units::{parse_bytes, parse_duration, parse_rate};
+use crate::units::{count, parse_bytes, parse_duration, parse_rate};
 use point::{Config, Point};
 use report::Curve;
 pub(crate) use report::{SCHEMA, SweepReport};
@@ -124,9 +125,9 @@ pub(crate) struct SweepArgs {
 
 impl SweepArgs {
     /// The load of one run on brokers of `cores` cores.
-    fn load(&self, cores: u16) -> Result<ForwardArgs, CommandError> {
+    fn load(&self, cores: u16) -> Result<LoadArgs, CommandError> {
         let connections = self.connections.unwrap_or(8 * cores);
-        Ok(ForwardArgs {
+        Ok(LoadArgs {
             brokers: self.brokers(),
             direct: !self.forwarded,
             replicas: self.replicas,
@@ -141,7 +142,7 @@ impl SweepArgs {
             warmup: self.warmup,
             output: self.output.clone(),
             serve: self.serve.clone(),
-            ..ForwardArgs::of(&["--rounds=1", "--no-probe"]).map_err(CommandError::failed)?
+            ..LoadArgs::of(&["--rounds=1", "--no-probe"]).map_err(CommandError::failed)?
         })
     }
 
@@ -196,7 +197,7 @@ struct Sweep {
     cores: Vec<u16>,
     /// Why there are no more.
     range_end: String,
-    load: ForwardArgs,
+    load: LoadArgs,
     rounds: u32,
     /// More batches in flight were tried, and gained too little.
     is_wide_enough: bool,
@@ -270,7 +271,7 @@ impl Sweep {
         };
         for round in 1..=self.rounds {
             for (config, runs) in &mut runs {
-                let load = ForwardArgs {
+                let load = LoadArgs {
                     cores_per_broker: config.cores,
                     queue_depth: config.queue_depth,
                     rate: config.offered_per_s,
@@ -375,7 +376,7 @@ pub(crate) fn run_sweep(args: &SweepArgs, out: &mut dyn Write) -> Result<Exit, C
     if args.may_widen {
         // The load is set up for the most cores, which need the widest window.
         let window = window::widen(args.in_flight, |in_flight| {
-            let load = ForwardArgs {
+            let load = LoadArgs {
                 in_flight,
                 ..sweep.load.clone()
             };

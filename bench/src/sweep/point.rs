@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::forward::Bottleneck;
 use crate::meter::Spread;
-use crate::report::{Round, RunReport, count, micros};
+use crate::report::{Bottleneck, Round, RunReport};
+use crate::units::{count, micros};
 
 /// A throughput counts as reaching a target at this fraction of it. The target is the offered rate, or the highest
 /// throughput of all configurations.

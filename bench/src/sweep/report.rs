@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use super::point::{Config, HEADINGS, Point};
 use crate::chart::{self, Line, Lines};
-use crate::report::{Host, count, micros};
+use crate::report::Host;
+use crate::units::{count, micros};
 
 pub(crate) const SCHEMA: &str = "felix-bench-sweep/1";
 /// The highest p99 allowed at the knee, as a multiple of the lowest p99 of its curve.

@@ -2,15 +2,17 @@
 
 use std::io::Write;
 
-use felix_uring_cli::{CommandError, Exit};
+use felix_uring_protocol::exit::{CommandError, Exit};
 use serde::{Deserialize, Serialize};
 
 use super::point::{Config, HEADINGS, Point};
 use super::{SweepArgs, shape, window};
 use crate::chart::{self, Line, Lines};
-use crate::forward::{ForwardArgs, Running, Verify};
 use crate::interrupt;
-use crate::report::{Host, RunReport, WithCluster, count, describe_brokers, micros};
+use crate::load::{LoadArgs, Verify};
+use crate::publishing::Running;
+use crate::report::{Host, RunReport, WithCluster, describe_brokers};
+use crate::units::{count, micros};
 use crate::verify::VerifyCounts;
 
 pub(crate) const RATE_SCHEMA: &str = "felix-bench-sweep-rate/1";
@@ -268,7 +270,7 @@ impl Search<'_> {
 }
 
 fn connect(args: &SweepArgs) -> Result<Running, CommandError> {
-    let load = ForwardArgs {
+    let load = LoadArgs {
         remote: args.remote.clone(),
         verify: args.no_verify.then_some(Verify::None),
         load_cores: args.load_cores,

@@ -1,9 +1,9 @@
 //! Finds how many batches a sweep must keep in flight. With too few it would measure its own window.
 
-use felix_uring_cli::CommandError;
+use felix_uring_protocol::exit::CommandError;
 
-use crate::forward::Bottleneck;
-use crate::report::{RunReport, count};
+use crate::report::{Bottleneck, RunReport};
+use crate::units::count;
 
 /// A wider window is kept only if it raises the rate by this factor, since it also raises the latency.
 const LEAST_GAIN: f64 = 1.15;

@@ -14,13 +14,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, value_parser};
-use felix_uring_cli::{CommandError, Exit};
+use felix_uring_protocol::exit::{CommandError, Exit};
 use serde::Serialize;
 
-use crate::cache::session::CachePlan;
+use crate::cache_client::CachePlan;
 use crate::client::{LoadSpec, Tally, run_load};
+use crate::cluster::Destination;
 use crate::cpu::{CpuPlan, CpuShare, plan_cpus, usable_cpus};
-use crate::forward::Destination;
 use crate::meter::Spread;
 use crate::place::random_u64;
 use crate::run_args::{OutputArgs, ServeArgs, failed};

@@ -16,9 +16,9 @@ use serde_json::json;
 use tokio::task::spawn_local;
 
 use super::kinds::{Data, Kind, json_frame};
-use crate::cache::session::{CachePlan, connect, connect_with};
+use crate::cache_client::{CachePlan, connect, connect_with};
 use crate::cpu::CpuShare;
-use crate::transport::tokio_side::block_on;
+use crate::runtime::block_on;
 
 pub(super) const CONNECTIONS: usize = 4;
 const STREAMS: usize = 16;

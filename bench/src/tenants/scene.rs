@@ -6,7 +6,10 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
+use felix_uring_catalog::Consistency;
 use felix_uring_catalog::auth::{MintRequest, mint};
+use felix_uring_catalog::etcd::values::Spec;
+use felix_uring_protocol::ids::Name;
 use felix_uring_server::local_cluster::{
     Cluster, EtcdSpec, KEY_ID, NAMESPACE, ShardedSpec, open_or_create_signing_key,
 };
@@ -14,8 +17,8 @@ use felix_uring_server::local_cluster::{
 use super::kinds::{FLOODED, STORED};
 use super::noise::CONNECTIONS;
 use crate::client::FelixNames;
+use crate::cluster::{Destination, create_stream, create_tenant, spec_of_own};
 use crate::cpu::CpuPlan;
-use crate::forward::{Destination, manage, spec_of_own};
 
 pub(super) const BROKERS: usize = 3;
 /// The broker that leads the noisy tenant's shards.
@@ -64,16 +67,14 @@ pub(super) fn start(dir: &Path, plan: &CpuPlan, serve_flags: &[String]) -> Resul
 }
 
 fn add_quiet_tenant(cluster: &Cluster) -> Result<FelixNames> {
-    let create = |name: &str, flags: &[&str]| manage(cluster, &[&["create", name], flags].concat());
-    let keys = cluster.dir().join(format!("{KEY_ID}.jwks.json"));
-    create(
-        &format!("tenant/{QUIET_TENANT}"),
-        &["--jwks-file", &keys.to_string_lossy()],
-    )?;
     let stream = format!("{QUIET_TENANT}/{NAMESPACE}/{QUIET_STREAM}");
-    let [shards, replicas] = ["shards", "replicas"].map(|flag| format!("--{flag}={BROKERS}"));
-    let flags = [&shards, &replicas, "--consistency=quorum", "--wait"];
-    create(&format!("stream/{stream}"), &flags)?;
+    let name = Name::parse(&format!("stream/{stream}")).context("not the name of a stream")?;
+    let spec = Spec {
+        consistency: Consistency::Quorum,
+        ..Spec::new(BROKERS as u32, BROKERS as u16)
+    };
+    create_tenant(cluster, &name.tenant)?;
+    create_stream(cluster, &name, &spec)?;
     let iat = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
     let request = MintRequest {
         tenant: QUIET_TENANT.into(),

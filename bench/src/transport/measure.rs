@@ -9,6 +9,7 @@ use felix_uring_server::quic::{TransportSettings, bind_udp};
 
 use super::server::{ServerProcess, Side};
 use crate::cpu::on_executor;
+use crate::runtime::block_on_cpu;
 use crate::transport::tokio_side;
 
 /// The unmeasured time at the start of a bulk transfer.
@@ -55,7 +56,7 @@ pub(crate) fn measure(
             client.shut_down().await;
             Ok(report?)
         })?,
-        Side::Tokio => tokio_side::block_on_cpu(cpu, async || {
+        Side::Tokio => block_on_cpu(cpu, async || {
             let socket = bind_udp(any_local(addr.is_ipv4())).context("cannot bind a UDP socket")?;
             let client = tokio_side::Client::new(socket, addr, &certificate, &settings)?;
             let report = match shape {

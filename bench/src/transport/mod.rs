@@ -1,11 +1,10 @@
 //! Benchmarks the broker's QUIC driver, without a broker, against tokio with quinn, in one run on the same CPUs.
 
-mod command;
 mod measure;
 mod probe;
 mod server;
-pub(crate) mod tokio_side;
+mod tokio_side;
 
-pub(crate) use command::{QuicArgs, run_quic};
 pub(crate) use measure::{Shape, measure};
+pub(crate) use probe::ProbeReport;
 pub(crate) use server::{ServerArgs, ServerProcess, Side, run_server};

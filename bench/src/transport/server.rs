@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
+use crate::net::{announce, bind};
 use crate::transport::probe::{self, ProbeIdentity, ProbeReport};
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
@@ -14,8 +15,8 @@ use felix_uring_server::quic::{TransportSettings, UdpIo};
 use serde::{Deserialize, Serialize};
 
 use crate::cpu::on_executor;
-use crate::relay::net::{announce, bind};
 use crate::relay::start_server;
+use crate::runtime::block_on_cpu;
 use crate::transport::tokio_side;
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -83,7 +84,7 @@ pub(crate) fn run_server(args: ServerArgs) -> Result<()> {
             let (io, spin) = (UdpIo::new(socket)?, Duration::from_micros(args.spin_us));
             Ok(probe::serve(io, &identity, &settings, spin, &NEVER, print_report).await?)
         })?,
-        Side::Tokio => tokio_side::block_on_cpu(args.cpu, async || {
+        Side::Tokio => block_on_cpu(args.cpu, async || {
             tokio_side::serve(socket, &identity, &settings, &NEVER, print_report).await
         }),
     }

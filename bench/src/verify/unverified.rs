@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::report::count;
+use crate::units::count;
 
 /// The most entries in `Unverified::reasons`. A broker's message may name its shard, so each shard can have another.
 const MAX_REASONS: usize = 8;

@@ -133,6 +133,16 @@ impl ShardState {
         self.refused.is_none() && (self.phase == Phase::Open || self.holders().count() == 1)
     }
 
+    /// Whether a move, a hand-over or an opening is unfinished. It is until the shard is open and could fail over.
+    pub fn is_changing(&self) -> bool {
+        let is_protected = self.in_sync.len() >= min_in_sync(self.replicas.len());
+        self.goal.is_some()
+            || self.successor.is_some()
+            || !self.joining.is_empty()
+            || !self.is_open()
+            || !is_protected
+    }
+
     pub fn is_in_sync(&self, node: &NodeId) -> bool {
         self.in_sync.iter().any(|replica| replica.node == *node)
     }

@@ -351,13 +351,9 @@ pub(super) fn cut_off(view: &View) -> usize {
 
 /// The registered brokers that answer and do not serve that revision of the catalog yet.
 pub(super) fn behind(view: &View, revision: Revision) -> usize {
-    let is_behind = |status: &&BrokerStatus| {
-        let served = status.etcd().map(|etcd| etcd.member.served_revision);
-        status.state != "draining" && served.is_some_and(|served| served < revision)
-    };
     statuses(view, view.live.keys())
         .iter()
-        .filter(is_behind)
+        .filter(|status| status.serves_catalog_before(revision))
         .count()
 }
 

@@ -17,16 +17,6 @@ use super::Result;
 use super::brokers::Admins;
 use super::session::{Consent, Plan, expect_state, names, refuse_any, shard_id, state_of};
 
-/// Until it is open again and could fail over.
-pub(super) fn is_moving(state: &ShardState) -> bool {
-    let is_protected = state.in_sync.len() >= min_in_sync(state.replicas.len());
-    state.goal.is_some()
-        || state.successor.is_some()
-        || !state.joining.is_empty()
-        || !state.is_open()
-        || !is_protected
-}
-
 pub(super) fn count(view: &View, matches: impl Fn(&ShardState) -> bool) -> usize {
     view.served_shards()
         .filter(|(_, state)| matches(state))
@@ -274,7 +264,7 @@ impl Move {
         let pending = |view: &View| {
             view.shards
                 .get(&self.shard)
-                .is_some_and(|state| is_moving(state))
+                .is_some_and(|state| state.is_changing())
                 .into()
         };
         self.consent.run(out, |view| self.plan(view), pending)
@@ -404,8 +394,9 @@ impl Rebalance {
             Ok(plan)
         };
         let pending = |view: &View| {
-            let moving = (view.served_shards())
-                .filter(|(id, state)| is_moving(state) && view.can_move(id, state.replicas.iter()));
+            let moving = (view.served_shards()).filter(|(id, state)| {
+                state.is_changing() && view.can_move(id, state.replicas.iter())
+            });
             moving.count() + view.uneven_stand_ins()
         };
         self.consent.run(out, plan, pending)

@@ -16,7 +16,7 @@ use felix_uring_protocol::ids::{Generation, ShardId};
 
 use super::backlog::note_refusals;
 use super::effects::Effects;
-use super::moves::{aim, is_moving};
+use super::moves::aim;
 use super::queue::released_groups;
 use super::restore::refuse_restoring;
 use super::retention::{deletions, limits_of};
@@ -213,7 +213,7 @@ fn pending_up_to(view: &View, name: &Name, most_replicas: usize) -> usize {
         let wanted = most_replicas.min(spec.replicas.into());
         let ready = view
             .shards_of(name)
-            .filter(|(_, state)| !is_moving(state) && state.replicas.len() >= wanted);
+            .filter(|(_, state)| !state.is_changing() && state.replicas.len() >= wanted);
         let ready = if spec.becomes_quorum {
             0
         } else {

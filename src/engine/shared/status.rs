@@ -84,6 +84,12 @@ impl BrokerStatus {
         self.catalog.as_ref()?.etcd.as_ref()
     }
 
+    /// Whether the broker serves its clients by a catalog that is older than this revision of etcd.
+    pub fn serves_catalog_before(&self, revision: u64) -> bool {
+        let served = self.etcd().map(|etcd| etcd.member.served_revision);
+        self.state != "draining" && served.is_some_and(|served| served < revision)
+    }
+
     /// Why etcd is not followed or written.
     pub fn etcd_trouble(&self) -> Option<&str> {
         self.etcd()?.member.trouble.as_deref()

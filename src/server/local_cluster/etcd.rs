@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use felix_uring_catalog::CatalogFile;
 use felix_uring_catalog::etcd::import;
 use felix_uring_catalog::etcd::key::Key;
 use felix_uring_catalog::etcd::shard::min_in_sync;
-use felix_uring_catalog::etcd::store::{MAX_STEPS, Request, Step};
+use felix_uring_catalog::etcd::store::{Body, MAX_STEPS, Request, Step};
 use felix_uring_catalog::etcd::values::{Cluster, ClusterState, Id};
 use felix_uring_catalog::etcd::view::View;
 use serde_json::Value;
@@ -208,8 +209,22 @@ impl LocalEtcd {
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    fn view(&self) -> Result<View, ClusterError> {
+    /// The catalog as it is now.
+    pub fn view(&self) -> Result<View, ClusterError> {
         self.with_client(|client| client.load().map_err(failed))
+    }
+
+    /// Writes a step that was made from `view`. Returns false if one of its keys has changed since.
+    pub fn write(&self, view: &View, step: Step) -> Result<bool, ClusterError> {
+        let request = Request::Write {
+            cluster: view
+                .cluster
+                .as_ref()
+                .map(|cluster| Arc::clone(&cluster.text)),
+            steps: vec![step],
+        };
+        let response = self.with_client(|client| client.call(request).map_err(failed))?;
+        Ok(matches!(response.body, Body::Written(results) if results.iter().all(Result::is_ok)))
     }
 
     /// The cluster's keys that have no lease, such as `shard/stream/t1/default/events/00000`.
