@@ -64,7 +64,7 @@ impl Fault {
     }
 
     /// Whether the broker no longer accepts the token at all.
-    pub fn is_about_token(&self) -> bool {
+    pub(crate) fn is_about_token(&self) -> bool {
         self.has_code(ErrorCode::Unauthenticated) || self.has_code(ErrorCode::Revoked)
     }
 

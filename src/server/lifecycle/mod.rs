@@ -16,5 +16,6 @@ mod serve;
 mod signals;
 mod watch;
 
+pub(crate) use serve::check_demands;
 pub use serve::{ServeError, ServeSummary, serve};
-pub use serve::{catalog_snapshot, check_demands, preflight_report};
+pub use serve::{catalog_snapshot, preflight_report};

@@ -130,7 +130,7 @@ fn report_for(config: &Config, data_dirs: Vec<PathBuf>) -> preflight::PreflightR
 ///
 /// # Errors
 /// Why no host would run these settings.
-pub fn check_demands(config: &Config) -> Result<Vec<String>, String> {
+pub(crate) fn check_demands(config: &Config) -> Result<Vec<String>, String> {
     if config.executor.cores.count() > preflight::MAX_CORES {
         let cores = &config.executor.cores;
         return Err(format!(

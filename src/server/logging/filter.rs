@@ -5,7 +5,7 @@ use std::str::FromStr;
 use tracing_subscriber::filter::Targets;
 
 /// Parses a level, or `module=level` pairs with commas between them.
-pub fn parse_filter(text: &str) -> Result<Targets, String> {
+pub(crate) fn parse_filter(text: &str) -> Result<Targets, String> {
     // `Targets` would read an empty part as the level `error`, and a space as part of a module's name.
     let parts = text.split(',').map(str::trim);
     let parts = Vec::from_iter(parts.filter(|part| !part.is_empty()));

@@ -6,6 +6,6 @@ mod filter;
 mod stderr;
 
 pub use escape::one_line;
-pub use filter::parse_filter;
+pub(crate) use filter::parse_filter;
 pub(crate) use stderr::dropped_lines;
 pub use stderr::{Stderr, flush, start_writer, write_line};

@@ -26,7 +26,7 @@ impl Owner {
 
     /// The broker's user, unless that is root. The owner of the logs takes precedence, because the directory itself may
     /// be a volume that belongs to somebody else and is only open to the broker's user.
-    pub fn of_data(dirs: &[impl AsRef<Path>]) -> Option<Self> {
+    pub(crate) fn of_data(dirs: &[impl AsRef<Path>]) -> Option<Self> {
         let dirs = dirs.iter().map(AsRef::as_ref);
         let logs = dirs.clone().map(|dir| Layout::new(dir).core_logs());
         let mut owners = Vec::from_iter(logs.filter_map(|logs| Self::of(&logs)));
