@@ -1,16 +1,14 @@
-"""Gateways in front of a cluster of `restartable`, and requests to them."""
+"""Gateways in front of a cluster, and requests to them."""
 
 import http.client
 import json
 import resource
-import subprocess
 import time
 import uuid
-from collections import Counter, namedtuple
-from pathlib import Path
+from collections import namedtuple
 
 import jwt
-from restartable import PATIENCE_S
+from harness import PATIENCE_S, memory_mib, parse_metrics
 
 STREAMS, CACHES = "/v1/stream/t1/default", "/v1/cache/t1/default"
 EVERYTHING = [
@@ -32,7 +30,7 @@ def token_of(cluster, subject=None, permissions=EVERYTHING, lasts_s=3600):
     now = int(time.time())
     claims = {"iss": "felix-auth", "aud": "felix-broker", "tid": "t1", "iat": now - 120, "exp": now + lasts_s}
     claims |= {"sub": subject or str(uuid.uuid4()), "perms": permissions}
-    return jwt.encode(claims, (cluster.work / "pki/k1.pem").read_text(), "EdDSA", {"kid": "k1"})
+    return jwt.encode(claims, cluster.signing_key.read_text(), "EdDSA", {"kid": "k1"})
 
 
 class Gateway:
@@ -41,7 +39,7 @@ class Gateway:
         self.flags = flags.split()
         self.memory_bytes = memory_bytes
         # An address of its own, so that a restart finds the port free.
-        self.host = f"{cluster.network}.{101 + len(cluster.children)}"
+        self.host = cluster.new_host()
         self.port = 15080
         self.log = cluster.work / f"gateway-{self.host}.log"
         self.start()
@@ -52,11 +50,9 @@ class Gateway:
         # So that a busy host causes no refusal.
         variables["FELIX_GATEWAY_TIMEOUT"] = f"{PATIENCE_S}s"
         command = [self.cluster.program, "gateway", f"--listen={self.host}:{self.port}", *self.flags]
-        with self.log.open("a") as log:
-            self.process = subprocess.Popen(command, env=variables, stdout=subprocess.PIPE, stderr=log, text=True)
-        self.cluster.children.append(self.process)
+        self.process = self.cluster.start_server(self.log.stem, command, is_read=True, env=variables)
         resource.prlimit(self.process.pid, resource.RLIMIT_DATA, (self.memory_bytes, self.memory_bytes))
-        self.url = self.process.stdout.readline().strip()
+        self.url = self.process.stdout.readline().decode().strip()
         assert self.url, self.log.read_text()
 
     def caller(self, token=None):
@@ -64,15 +60,10 @@ class Gateway:
 
     def metrics(self):
         """Each metric without its prefix, summed over its labels."""
-        found = Counter()
-        for line in self.caller().expect(200, "GET", "/metrics").body.decode().splitlines():
-            if not line.startswith("#"):
-                name, value = line.rsplit(" ", 1)
-                found[name.split("{")[0].removeprefix("felix_gateway_")] += float(value)
-        return found
+        return parse_metrics(self.caller().expect(200, "GET", "/metrics").body.decode(), "felix_gateway_")
 
     def peak_mib(self):
-        return int(Path(f"/proc/{self.process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) // 1024
+        return int(memory_mib(self.process.pid, "VmHWM"))
 
 
 class Caller:
@@ -102,7 +93,8 @@ class Caller:
 
     def expect(self, status, *request, says="", **more):
         answer = self.ask(*request, **more)
-        assert answer.status == status and says.encode() in answer.body, (request[:2], answer.status, answer.body[:500])
+        is_expected = answer.status == status and says.encode() in answer.body
+        assert is_expected, (request[:2], answer.status, answer.body[:500])
         if status >= 400 and answer.body:
             assert answer.headers["Content-Type"] == "application/problem+json" and answer.json()["status"] == status
         return answer

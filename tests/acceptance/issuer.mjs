@@ -1,4 +1,4 @@
-// An OpenID Connect issuer on loopback for identity.py. It makes new keys at each start, and prints its URL.
+// An OpenID Connect issuer on loopback for test_identity.py. It makes new keys at each start, and prints its URL.
 //
 //   node issuer.mjs DIRECTORY_WITH_NODE_MODULES PORT CERTIFICATE KEY
 import { generateKeyPairSync, randomUUID } from "node:crypto";

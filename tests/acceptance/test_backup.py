@@ -1,45 +1,27 @@
-#!/usr/bin/env python3
 """Runs the code blocks of docs/backup.md, taken from the page, with each kind of catalog.
 
-    tests/acceptance/backup.py [DIRECTORY OF THE BUILT PROGRAMS] [etcd] [file]
-
 A leader is killed during a backup under load. Then all hosts are destroyed, and the published Python client compares a
-restored cluster of another size with what was acknowledged. It needs etcd and rclone on the PATH.
+restored cluster of another size with what was acknowledged.
 """
 
 import contextlib
 import json
 import os
 import re
-import sys
-import textwrap
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import felix
-
-sys.dont_write_bytecode = True
-from manual import ROOT, finish, shell, start
-from runbooks import (
-    EVENTS,
-    LOGS,
-    PATIENCE_S,
-    Publisher,
-    connect,
-    install_host,
-    make_pki,
-    run_isolated,
-)
+import pytest
+from harness import PATIENCE_S, patiently
+from hosts import code_blocks, finish, shell, start
+from installed import EVENTS, LOGS, Publisher, connect, install_host, make_pki
 
 CACHE, GROUP = ("t1", "default", "primary"), (*EVENTS, 0, "readers")
 NAMES = (("stream", "events", 1), ("stream", "logs", 3), ("cache", "primary", 3))
 DIRECTORY = "/var/lib/felix-backup"
-PAGE = {
-    text.split("\n")[0]: [textwrap.dedent(it) for it in re.findall(r"(?ms)^ *```\w+\n(.*?)^ *```", text)]
-    for text in (ROOT / "docs/backup.md").read_text().split("\n## ")
-}
-UNUSED = {title for title, blocks in PAGE.items() if blocks}
+PAGE = code_blocks("docs/backup.md")
+UNUSED = set(PAGE)
 
 
 def section(title):
@@ -47,22 +29,13 @@ def section(title):
     return PAGE[title]
 
 
-def patiently(call, *args, **options):
-    deadline = time.monotonic() + PATIENCE_S
-    while True:
-        try:
-            return call(*args, **options)
-        except felix.FelixError:
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.1)
-
-
 class Site:
     """Hosts with empty disks. The first one also runs etcd, and the operator's commands."""
 
     def __init__(self, catalog, hosts, cores, has_names):
-        self.on_etcd, self.numbers, self.has_names = catalog == "etcd", range(1, hosts + 1), has_names
+        self.on_etcd = catalog == "etcd"
+        self.numbers = range(1, hosts + 1)
+        self.has_names = has_names
         for number in self.numbers:
             install_host(number, None)
             path = Path(f"host-{number}/etc/felix-uring/broker.toml")
@@ -126,26 +99,34 @@ class Acknowledged:
     """Writes some of everything, and remembers the answers."""
 
     def __init__(self, client):
-        self.events, self.logs, self.state, self.values, self.sums = {}, {}, {}, {}, {}
+        self.events = {}
+        self.logs = {}
+        self.state = {}
+        self.values = {}
+        self.sums = {}
         self.dead = patiently(client.publish, *EVENTS, b"poison")
         self.events[self.dead] = b"poison"
         while not patiently(client.group_dead_letters, *GROUP):
             for record in client.group_poll(*GROUP, wait=0.3):
                 client.group_nack(*GROUP, record)
         for number in range(60):
-            key, value = f"key-{number % 20}", b"value %d" % number
+            key = f"key-{number % 20}"
+            value = b"value %d" % number
             ops = [felix.CommitOp.publish("events", value), felix.CommitOp.put("events", key, value)]
             offset = client.commit(*EVENTS[:2], b"", ops).offset
-            self.events[offset], self.state[key] = value, (value, offset)
+            self.events[offset] = value
+            self.state[key] = value, offset
             self.logs[value] = patiently(client.publish, *LOGS, value, key=value)
             patiently(client.cache_put, *CACHE, key, value)
-            self.values[key], self.sums[key] = value, client.counter_add(*CACHE, key, number)
+            self.values[key] = value
+            self.sums[key] = client.counter_add(*CACHE, key, number)
         client.cache_delete(*CACHE, "key-0")
         self.values["key-0"] = None
         for record in client.group_poll(*GROUP, max_records=10, wait=5):
             client.group_ack(*GROUP, record.offset)
             self.position = record.offset + 1
-        self.early_end, self.early_s = offset + 1, int(time.time()) + 1
+        self.early_end = offset + 1
+        self.early_s = int(time.time()) + 1
         time.sleep(1.1)
         # Enough that a backup at 16 MiB/s takes four seconds.
         for _ in range(128):
@@ -174,8 +155,15 @@ class Acknowledged:
         assert patiently(client.group_dead_letters, *GROUP) == [self.dead + shift]
         assert client.group_poll(*GROUP, max_records=1, wait=5)[0].offset == self.position + shift
         assert client.publish(*EVENTS, b"after the restore") > max(self.events) + shift
-        print(f"{len(self.events) + len(self.logs)} records and {3 * len(self.values)} values compared;", end=" ")
+        print(f"{len(self.events) + len(self.logs)} records and {3 * len(self.values)} values compared")
         return shift
+
+
+def has_begun_to_copy():
+    # A file loses that name when it is complete.
+    with contextlib.suppress(FileNotFoundError):
+        return any(file.stat().st_size > 1 << 20 for file in Path("host-1/lib/felix-backup").rglob("*.partial"))
+    return False
 
 
 def back_up(site):
@@ -186,8 +174,9 @@ def back_up(site):
         publisher.wait_progress()
     written.events.update(publisher.acknowledged[:])
     backup = site.start(section("Making a backup")[0].replace("create", "create --rate 16MiB"))
-    while not shell("find host-1/lib -name '*.partial' -size +1M 2>/dev/null || true"):
+    while not has_begun_to_copy():
         assert backup.poll() is None
+        time.sleep(0.02)
     site.fail_over()
     assert not list(Path("host-1/lib/felix-backup/manifests").iterdir()), "the backup ended before the failover"
     finish(backup)
@@ -213,7 +202,10 @@ def free_space(site, copy, free):
     assert json.loads(shell("felix-uring backup verify bucket/second --strict --json"))["backups"] == 2
 
 
-def drill(catalog):
+@pytest.mark.isolated
+@pytest.mark.needs("openssl", "rclone")
+@pytest.mark.parametrize("catalog", [pytest.param("etcd", marks=pytest.mark.needs("etcd")), "file"])
+def test_failover_loss_and_restore(catalog):
     make_pki()
     shell("""felix-uring certs --dir pki --node broker-4 --name felix.example --name 10.0.0.4
         cp pki/ca.pem pki/admin-token pki/broker-4; mkdir bucket""")
@@ -222,7 +214,8 @@ def drill(catalog):
     site.destroy()
     shell("ip neighbour flush all")
 
-    (restore_cluster,), (restore_file,) = section("Restoring a cluster"), section("With a catalog file")
+    (restore_cluster,) = section("Restoring a cluster")
+    (restore_file,) = section("With a catalog file")
     same_name, earlier = section("Restoring a stream")
     assert not UNUSED, f"sections that are not run: {UNUSED}"
     site = Site(catalog, hosts=4 if catalog == "etcd" else 2, cores=2, has_names=False)
@@ -239,9 +232,8 @@ def drill(catalog):
         until felix-uring cluster list | grep 'being restored'; do sleep 0.1; done
         sleep 1; kill -9 $!"""
     site.run(f"{interrupted}\nfelix-uring cluster remove stream/t1/default/events --yes --wait\n{interrupted}")
-    with connect() as client, contextlib.suppress(felix.NotFoundError):
-        client.publish(*EVENTS, b"too early")
-        raise AssertionError("a client sees a part of a restore")
+    with connect() as client, pytest.raises(felix.NotFoundError):
+        client.publish(*EVENTS, b"into a part of a restore")
     site.run(f"for delay in 0.{{1..9}}; do timeout -s KILL $delay {restore} || true; done")
     site.run(same_name)
     site.run(earlier.replace("2026-01-31T12:00:00Z", time.strftime("%FT%TZ", time.gmtime(written.early_s))))
@@ -250,15 +242,3 @@ def drill(catalog):
         with client.subscribe(*EVENTS[:2], "events-before", start="earliest") as events:
             shift = events.next_event(timeout=PATIENCE_S).offset
         assert client.publish(*EVENTS[:2], "events-before", b"next") == shift + written.early_end
-
-
-def main(args):
-    if args[:1] == ["--isolated"] and os.getpid() == 1:
-        return drill(args[1])
-    programs, names = Path(args[0] if args else ROOT / "target/release"), args[1:] or ["etcd", "file"]
-    with ThreadPoolExecutor(len(names)) as pool:
-        return not all(list(pool.map(lambda it: run_isolated(it, programs, __file__, f"backup with {it}"), names)))
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

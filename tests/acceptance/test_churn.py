@@ -1,19 +1,16 @@
-#!/usr/bin/env python3
 """Opens and closes everything that the published Python client can, many times, and watches memory and gauges.
 
 Each kind runs `--count` times against one broker. Its first half warms the broker up; in the second half, memory may
 grow only by a little. Once the client is dropped, the gauges of what clients hold must return to 0.
 """
 
-import argparse
 import asyncio
 import contextlib
-import os
-import sys
 import time
 
 import felix
-from restartable import ROOT, SCOPE, cluster_of, verdict
+import pytest
+from harness import SCOPE
 
 SHARDS = 4
 # Allocators round, and the broker keeps up to 1,024 closed subscriptions of a client.
@@ -50,7 +47,9 @@ class Kinds:
 
     def async_subscription(self, _):
         async def open_and_close():
-            self._async_client = self._async_client or await felix.AsyncClient.connect(**self._cluster.settings())
+            self._async_client = self._async_client or await felix.AsyncClient.connect(
+                **self._cluster.client_settings()
+            )
             await (await self._async_client.subscribe(*SCOPE, "quiet")).close()
             await (await self._async_client.watch_cache(*SCOPE, "state", felix.CacheWatchFilter.key("k"))).close()
 
@@ -93,30 +92,8 @@ def held_after_settling(broker):
         time.sleep(0.2)
 
 
-def churn(cluster, kind, count):
-    """Returns the failures."""
-    broker, began, memory = cluster.brokers[0], time.monotonic(), []
-    step = getattr(Kinds(cluster), kind)
-    for numbers in range(count // 2), range(count // 2, count):
-        memory.append(broker.metrics()["memory_mib"])
-        for number in numbers:
-            step(number)
-    last, took = broker.metrics(), time.monotonic() - began
-    del step
-    held = held_after_settling(broker)
-    print(
-        f"{kind}: {count} times in {took:.0f} s; memory {memory[0]:.1f}, {memory[1]:.1f}, {last['memory_mib']:.1f} MiB "
-        f"(start, half, end); {last['subscriptions']:.0f} subscriptions and {last['client_connections']:.0f} "
-        f"connections at the end; held after the client was dropped: {held or 'nothing'}",
-        flush=True,
-    )
-    failures = [f"{kind}: the broker still holds {held}"] if held else []
-    if last["memory_mib"] > memory[1] + MEMORY_SLACK_MIB:
-        failures.append(f"{kind}: memory has grown by more than {MEMORY_SLACK_MIB} MiB in the second half")
-    return failures
-
-
-def fill(cluster):
+def start(cluster):
+    cluster.serve(1)
     for name in "quiet", "filled":
         cluster.create("stream", name)
     cluster.create("stream", "wide", SHARDS)
@@ -127,20 +104,28 @@ def fill(cluster):
         client.cache_put(*SCOPE, "state", f"held {number}", bytes(100))
 
 
-def main():
-    kinds = [name for name in vars(Kinds) if not name.startswith("_")]
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("programs", nargs="?", default=ROOT / "target/release", help="the built programs")
-    parser.add_argument("--count", type=int, default=100_000)
-    parser.add_argument("--kind", action="append", choices=kinds, help="only this kind; may be repeated")
-    args = parser.parse_args()
-    with cluster_of(1, args.programs) as cluster:
-        fill(cluster)
-        return verdict([failure for kind in args.kind or kinds for failure in churn(cluster, kind, args.count)])
-
-
-if __name__ == "__main__":
-    status = main()
-    sys.stdout.flush()
-    # The asynchronous client can crash an interpreter that shuts down.
-    os._exit(status)
+@pytest.mark.long
+@pytest.mark.shares_cluster(set_up=start)
+@pytest.mark.parametrize("kind", [name for name in vars(Kinds) if not name.startswith("_")])
+def test_nothing_leaks(cluster, sizes, kind):
+    count = sizes.get("count", 100)
+    broker = cluster.brokers[0]
+    began = time.monotonic()
+    memory = []
+    step = getattr(Kinds(cluster), kind)
+    for numbers in range(count // 2), range(count // 2, count):
+        memory.append(broker.metrics()["memory_mib"])
+        for number in numbers:
+            step(number)
+    last = broker.metrics()
+    took = time.monotonic() - began
+    del step
+    held = held_after_settling(broker)
+    print(
+        f"{kind}: {count} times in {took:.0f} s; memory {memory[0]:.1f}, {memory[1]:.1f}, {last['memory_mib']:.1f} MiB "
+        f"(start, half, end); {last['subscriptions']:.0f} subscriptions and {last['client_connections']:.0f} "
+        f"connections at the end; held after the client was dropped: {held or 'nothing'}",
+        flush=True,
+    )
+    assert not held, "the broker still holds these"
+    assert last["memory_mib"] <= memory[1] + MEMORY_SLACK_MIB, "memory has grown in the second half"

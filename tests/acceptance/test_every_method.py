@@ -1,35 +1,31 @@
-#!/usr/bin/env python3
-"""Calls every public method of the published Python client, blocking and asynchronous, and checks the results.
+"""Calls every public method of the published Python and Rust clients, and checks the results.
 
-    tests/acceptance/every_method.py CLUSTER.json
-
-CLUSTER.json is the first line of `cluster up --shards N --json`. Each broker is the only seed once. Fails if the
-package has a method that was not called.
+Each broker is the only seed once. One broker has a file for its catalog, and three have etcd. The program for Rust is
+in `rust`; it kills a leader at the end, if there is another.
 """
 
 import asyncio
 import inspect
-import json
-import os
-import sys
 import uuid
 from typing import Any
 
 import felix
+import pytest
+from harness import PATIENCE_S
 
 WIDE = "sharded"
-PATIENCE_S = 30.0
-UNCALLED = {
+METHODS = {
     f"{kind.__name__}.{name}"
     for kind in vars(felix).values()
     if isinstance(kind, type)
     for name in vars(kind)
     if not name.startswith("_") and callable(getattr(kind, name))
 }
+CALLED = set()
 
 
 def call_now(target: Any, name: str, *args: Any, **options: Any) -> Any:
-    UNCALLED.discard(f"{(target if isinstance(target, type) else type(target)).__name__}.{name}")
+    CALLED.add(f"{(target if isinstance(target, type) else type(target)).__name__}.{name}")
     return getattr(target, name)(*args, **options)
 
 
@@ -42,7 +38,8 @@ class Scoped:
     """A client whose every call is awaited, and begins with tenant and namespace."""
 
     def __init__(self, client: Any, facts: dict[str, Any]) -> None:
-        self.client, self.scope = client, (facts["tenant"], facts["namespace"])
+        self.client = client
+        self.scope = facts["tenant"], facts["namespace"]
 
     def __getattr__(self, name: str) -> Any:
         return lambda *args, **options: call(self.client, name, *self.scope, *args, **options)
@@ -118,28 +115,44 @@ async def groups(client: Scoped, stream: str, name: str) -> None:
 
 async def use(client: Any, facts: dict[str, Any]) -> None:
     assert len(await call(client, "endpoints")) == len(facts["nodes"])
-    scoped, run = Scoped(client, facts), uuid.uuid4().hex
+    scoped = Scoped(client, facts)
+    run = uuid.uuid4().hex
     await streams(scoped, facts["stream"])
     await shards(scoped)
-    await caches(
-        Scoped(await call(client, "with_identity", facts["tenant"], facts["token"]), facts), facts["cache"], run
-    )
+    with_identity = await call(client, "with_identity", facts["tenant"], facts["token"])
+    await caches(Scoped(with_identity, facts), facts["cache"], run)
     await groups(scoped, facts["stream"], run)
 
 
-async def main(facts: dict[str, Any]) -> None:
+async def use_both_clients(seed: str, facts: dict[str, Any]) -> None:
     options = {"tenant_id": facts["tenant"], "token": facts["token"], "ca_file": facts["ca"]}
-    for node in facts["nodes"]:
-        with felix.Client(node["client"], **options) as blocking:
-            await use(blocking, facts)
-        async with await call(felix.AsyncClient, "connect", node["client"], **options) as client:
-            await use(client, facts)
-        print(f"ok every method of the Python client by way of {node['node_id']}", flush=True)
-    assert not UNCALLED, f"not called: {sorted(UNCALLED)}"
+    with felix.Client(seed, **options) as blocking:
+        await use(blocking, facts)
+    async with await call(felix.AsyncClient, "connect", seed, **options) as client:
+        await use(client, facts)
 
 
-if __name__ == "__main__":
-    with open(sys.argv[1]) as file:
-        asyncio.run(main(json.loads(file.readline())))
-    # A thread of the asynchronous client may still hold the interpreter, which then crashes while it shuts down.
-    os._exit(0)
+def start(cluster, nodes, fails_over=False):
+    # The retries before a fifth attempt would take over a minute.
+    cluster.up(nodes, "file" if nodes == 1 else "etcd", shards=6, fails_over=fails_over, group_max_attempts=3)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_python(cluster, nodes):
+    """It fails too if the package has a method that is not called."""
+    start(cluster, nodes)
+    CALLED.clear()
+    for broker in cluster.brokers:
+        asyncio.run(use_both_clients(broker.client, cluster.facts))
+    assert not METHODS - CALLED
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize(
+    "suffix", [pytest.param("", id="release"), pytest.param("-preview", id="preview", marks=pytest.mark.long)]
+)
+def test_rust(cluster, published, suffix, nodes):
+    build = f"cargo build --locked --ignore-rust-version --manifest-path tests/acceptance/rust{suffix}/Cargo.toml"
+    program = published(f"debug/every-method{suffix}", build + " --target-dir {}")
+    start(cluster, nodes, fails_over=True)
+    assert cluster.start(f'exec "{program}" up.json', stdout=None, stderr=None).wait() == 0

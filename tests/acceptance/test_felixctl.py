@@ -1,147 +1,156 @@
-#!/usr/bin/env bash
-# Drives a local cluster with the published command line, felixctl 0.6.2 or newer, as its users would.
-#
-#   tests/acceptance/felixctl.sh [--binary FILE] [--felixctl FILE] [--nodes N]
-#
-# Every command is given to every broker once: one of them owns the shards, the others forward or
-# name it. Ends with status 0 when every answer was the one expected on every broker.
-# Install it with: cargo install felixctl@0.6.2 --locked --ignore-rust-version
-set -euo pipefail
+"""Drives a local cluster with the published command line, in its release and its preview, as its users would.
 
-here="$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)"
-root="$(cd "$here/../.." && pwd)"
-binary="$root/target/release/felix-uring"
-felixctl="felixctl"
-python="python3"
-nodes=3
-while [ $# -gt 0 ]; do
-    case "$1" in
-        --binary) binary="$2"; shift 2 ;;
-        --felixctl) felixctl="$2"; shift 2 ;;
-        --nodes) nodes="$2"; shift 2 ;;
-        *) echo "unknown flag $1" >&2; exit 2 ;;
-    esac
-done
-command -v "$felixctl" >/dev/null || { echo "no $felixctl; install it or name one with --felixctl" >&2; exit 2; }
+Every command is given to every broker once: one of them leads the shards, and the others forward or name it.
+"""
 
-. "$here/cluster.sh"
+import re
+import subprocess
+import uuid
 
-stream="$(field stream)"
-cache="$(field cache)"
-export FELIX_AUTH_TOKEN FELIX_AUTH_TENANT FELIX_NAMESPACE FELIX_CA_FILE FELIX_SERVER_NAME FELIX_CLI_CONFIG FELIX_BROKERS
-FELIX_AUTH_TOKEN="$(field token)"
-FELIX_AUTH_TENANT="$(field tenant)"
-FELIX_NAMESPACE="$(field namespace)"
-FELIX_CA_FILE="$(field ca)"
-FELIX_SERVER_NAME=localhost
-FELIX_CLI_CONFIG="$dir/config.toml"
+import pytest
+from harness import EACH_BROKER, PATIENCE_S, is_readable, until
 
-# Payloads of the bench commands hold null bytes, which a shell variable cannot.
-ctl() { timeout 60 "$felixctl" "$@" 2>&1 | tr -d '\000'; }
+pytestmark = pytest.mark.long
 
-# ok NAME PATTERN COMMAND...: the command must end with status 0 and print what matches.
-ok() {
-    local name="$1" pattern="$2" out status=0
-    shift 2
-    out="$(ctl "$@")" || status=$?
-    if [ "$status" -eq 0 ] && grep -Eq -- "$pattern" <<<"$out"; then
-        echo "ok      $name"
-    else
-        echo "FAILED  $name: status $status, expected /$pattern/ of: felixctl $*"
-        printf '%s\n' "$out" | head -n 20
-        failed=1
-    fi
-}
 
-# not_ok NAME PATTERN COMMAND...: the command must fail and print what matches.
-not_ok() {
-    local name="$1" pattern="$2" out status=0
-    shift 2
-    out="$(ctl "$@")" || status=$?
-    if [ "$status" -ne 0 ] && grep -Eqi -- "$pattern" <<<"$out"; then
-        echo "ok      $name"
-    else
-        echo "FAILED  $name: status $status, expected a refusal /$pattern/ of: felixctl $*"
-        printf '%s\n' "$out" | head -n 20
-        failed=1
-    fi
-}
+class Felixctl:
+    def __init__(self, cluster, program, brokers):
+        self.cluster = cluster
+        self.program = program
+        self.env = {name: value for name, value in cluster.env.items() if not name.startswith("FELIX_")}
+        self.env |= cluster.client_variables() | {
+            "FELIX_BROKERS": ",".join(broker.client for broker in brokers),
+            "FELIX_AUTH_TENANT": "t1",
+            "FELIX_NAMESPACE": "default",
+            "FELIX_CLI_CONFIG": str(cluster.work / "felixctl.toml"),
+        }
 
-for client in "${clients[@]}"; do
-    echo "--- $client"
-    FELIX_BROKERS="$client"
-    group="workers-${client##*:}"
-    key="key-${client##*:}"
+    def start(self, arguments):
+        return self.cluster.start(f'exec "{self.program}" {arguments}', env=self.env, stderr=subprocess.STDOUT)
 
-    ok "topology of a stream" "$stream" topology "$stream"
-    ok "topology of a cache" "$cache" topology --cache "$cache"
-    not_ok "topology of a stream that is not there" "knows no stream" topology absent
+    def run(self, arguments):
+        """Returns the exit status, and both outputs together."""
+        process = self.start(arguments)
+        printed = process.communicate(timeout=PATIENCE_S)[0]
+        return process.returncode, printed.decode(errors="replace")
 
-    ok "group create" "." group create "$stream" "$group" --from latest
-    ok "pub three" "." pub "$stream" hello --count 3
-    ok "pub with a key" "." pub "$stream" keyed --key k
-    ok "pub without an answer" "" pub "$stream" unacked --ack none
-    ok "sub from earliest" "hello" sub "$stream" --from earliest --count 3
-    ok "sub from an offset, as JSON" "offset" sub "$stream" --from 0 --count 1 --json
+    def expect(self, pattern, arguments):
+        """The command must succeed, and print a match of `pattern`."""
+        status, printed = self.run(arguments)
+        assert status == 0 and re.search(pattern, printed), f"felixctl {arguments}: {status}\n{printed}"
+        return printed
 
-    not_ok "cache get of what is not there" "" cache get "$cache" "absent-$key"
-    ok "cache put" "" cache put "$cache" "$key" value
-    ok "cache get" "value" cache get "$cache" "$key"
-    ok "cache del" "" cache del "$cache" "$key"
-    ok "cache put to watch" "" cache put sharded "$key" watched
-    ok "cache watch of a key" "watched" cache watch sharded --key "$key" --from 0 --count 1
-    ok "cache watch of all shards" "watched" cache watch sharded --prefix "$key" --retained --count 1
-    ok "counter add" "5" counter add "$cache" "$key" 5
-    ok "counter add below zero" "-?2" counter add "$cache" "$key" -- -7
-    ok "counter get" "-2" counter get "$cache" "$key"
+    def expect_refusal(self, pattern, arguments):
+        status, printed = self.run(arguments)
+        assert status != 0 and re.search(pattern, printed, re.IGNORECASE), f"felixctl {arguments}: {status}\n{printed}"
 
-    claims="$(ctl group poll "$stream" "$group" --max 5 --wait-ms 5000 | grep -Eo '0:[0-9]+:[0-9]+' | sort -t: -k2n -u || true)"
-    mapfile -t claim <<<"$claims"
-    if [ "${#claim[@]}" -eq 5 ]; then echo "ok      group poll: ${claim[*]}"; else
-        echo "FAILED  group poll: ${claim[*]}"; failed=1; continue
-    fi
-    ok "group ack" "" group ack "$stream" "$group" "${claim[0]}" "${claim[1]}"
-    ok "group nack" "" group nack "$stream" "$group" "${claim[2]}"
-    not_ok "group nack of a claim that is over" "claim" group nack "$stream" "$group" "${claim[2]}"
-    ok "group poll again" "${claim[2]%:*}:2" group poll "$stream" "$group" --wait-ms 5000
-    ok "group extend" "" group extend "$stream" "$group" "${claim[2]%:*}:2" --for-ms 60000
-    ok "group ack of the second delivery" "" group ack "$stream" "$group" "${claim[2]%:*}:2"
-    offset="${claim[3]%:*}"
-    ok "dead-letters add" "" group dead-letters add "$stream" "$group" "$offset"
-    ok "dead-letters ls" "${offset#*:}" group dead-letters ls "$stream" "$group"
-    ok "dead-letters redrive" "" group dead-letters redrive "$stream" "$group" "$offset"
-    ok "group poll of the redriven" "$offset:1" group poll "$stream" "$group" --wait-ms 5000
-    ok "dead-letters add again" "" group dead-letters add "$stream" "$group" "$offset"
-    ok "dead-letters discard" "" group dead-letters discard "$stream" "$group" "$offset" --yes
-    ok "group describe" "." group describe "$stream" "$group"
-    ok "group seek" "" group seek "$stream" "$group" earliest --yes
-    ok "group poll from the start" "0:0:1" group poll "$stream" "$group" --wait-ms 5000
-    ok "group rm" "" group rm "$stream" "$group" --yes
 
-    ok "pub --idempotent" "offset" pub "$stream" once --idempotent --count 3 --json
-    ok "inspect shard" "leader" inspect shard "$stream"
-    ok "inspect shard of a cache" "leader" inspect shard sharded --cache --json
-    timeout 60 "$felixctl" sub "$stream" --from earliest >"$dir/sub.out" &
-    until [ -s "$dir/sub.out" ] || ! kill -0 $!; do sleep 0.1; done
-    ok "inspect subs" "local-cluster" inspect subs "$stream"
-    kill $!
-    rm "$dir/sub.out"
+@pytest.fixture(params=EACH_BROKER)
+def broker(request, cluster):
+    return cluster.brokers[request.param]
 
-    ok "bench ingest" "P99" bench ingest "$stream" --total 2000
-    ok "bench latency" "P99" bench latency "$stream" --warmup 20 --total 200
-    ok "bench fanout" "." bench fanout "$stream" --warmup 20 --total 200
-    ok "bench cache" "P99" bench cache "$cache" --warmup 20 --total 200
-done
 
-# From 0.7 on. A record without a key goes to shard 0, and nothing above has used this stream.
-if "$felixctl" stream trim --help >/dev/null 2>&1; then
-    ok "pub to trim" "." pub sharded old --count 3
-    ok "pub to keep" "." pub sharded kept
-    not_ok "stream trim with a stale tail" "4" stream trim sharded --shard 0 --before 3 --expected-offset 3
-    ok "stream trim" "3" stream trim sharded --shard 0 --before 3 --expected-offset 4 --headers note
-    ok "sub after the trim" "kept" sub sharded --shard 0 --from earliest --count 1
-fi
+@pytest.fixture(params=["felixctl", "felixctl_preview"], ids=["release", "preview"])
+def ctl(request, cluster, broker):
+    return Felixctl(cluster, request.getfixturevalue(request.param), [broker])
 
-stop_cluster
-if [ "$failed" -ne 0 ]; then echo "felixctl: some answers were not the ones expected"; exit 1; fi
-echo "felixctl: all answers were the ones expected on ${#clients[@]} brokers"
+
+def test_topology(ctl):
+    ctl.expect("events", "topology events")
+    ctl.expect("primary", "topology --cache primary")
+    ctl.expect_refusal("knows no stream", "topology absent")
+
+
+def publish_five(ctl):
+    ctl.expect(".", "pub events hello --count 3")
+    ctl.expect(".", "pub events keyed --key k")
+    ctl.expect("", "pub events unacked --ack none")
+
+
+def test_publish_and_subscribe(ctl):
+    publish_five(ctl)
+    ctl.expect("hello", "sub events --from earliest --count 3")
+    ctl.expect("offset", "sub events --from 0 --count 1 --json")
+    ctl.expect("offset", "pub events once --idempotent --count 3 --json")
+
+
+def test_cache(ctl):
+    key = uuid.uuid4().hex
+    ctl.expect_refusal("", f"cache get primary absent-{key}")
+    ctl.expect("", f"cache put primary {key} value")
+    ctl.expect("value", f"cache get primary {key}")
+    ctl.expect("", f"cache del primary {key}")
+    ctl.expect("", f"cache put sharded {key} watched")
+    ctl.expect("watched", f"cache watch sharded --key {key} --from 0 --count 1")
+    ctl.expect("watched", f"cache watch sharded --prefix {key} --retained --count 1")
+
+
+def test_counter(ctl):
+    key = uuid.uuid4().hex
+    ctl.expect("5", f"counter add primary {key} 5")
+    ctl.expect("-?2", f"counter add primary {key} -- -7")
+    ctl.expect("-2", f"counter get primary {key}")
+
+
+def test_group(ctl):
+    group = f"events workers-{uuid.uuid4().hex}"
+    ctl.expect(".", f"group create {group} --from latest")
+    publish_five(ctl)
+    # The shard and offset of each record. A claim adds the attempt.
+    places = []
+
+    def has_claimed_five():
+        printed = ctl.expect("", f"group poll {group} --max {5 - len(places)} --wait-ms 5000")
+        places.extend(dict.fromkeys(re.findall(r"(0:\d+):\d+", printed)))
+        return len(places) == 5
+
+    # The last publish has no answer, so the first poll may come before it.
+    until(has_claimed_five, "five claims")
+    first, second, retried, dead, _ = places
+    ctl.expect("", f"group ack {group} {first}:1 {second}:1")
+    ctl.expect("", f"group nack {group} {retried}:1")
+    ctl.expect_refusal("claim", f"group nack {group} {retried}:1")
+    ctl.expect(f"{retried}:2", f"group poll {group} --wait-ms 5000")
+    ctl.expect("", f"group extend {group} {retried}:2 --for-ms 60000")
+    ctl.expect("", f"group ack {group} {retried}:2")
+
+    ctl.expect("", f"group dead-letters add {group} {dead}")
+    ctl.expect(dead.split(":")[1], f"group dead-letters ls {group}")
+    ctl.expect("", f"group dead-letters redrive {group} {dead}")
+    ctl.expect(f"{dead}:1", f"group poll {group} --wait-ms 5000")
+    ctl.expect("", f"group dead-letters add {group} {dead}")
+    ctl.expect("", f"group dead-letters discard {group} {dead} --yes")
+
+    ctl.expect(".", f"group describe {group}")
+    ctl.expect("", f"group seek {group} earliest --yes")
+    ctl.expect("0:0:1", f"group poll {group} --wait-ms 5000")
+    ctl.expect("", f"group rm {group} --yes")
+
+
+def test_inspect(ctl):
+    ctl.expect(".", "pub events hello")
+    ctl.expect("leader", "inspect shard events")
+    ctl.expect("leader", "inspect shard sharded --cache --json")
+    subscriber = ctl.start("sub events --from earliest")
+    assert is_readable(subscriber.stdout)
+    ctl.expect("local-cluster", "inspect subs events")
+    subscriber.kill()
+
+
+def test_bench(ctl):
+    ctl.expect("P99", "bench ingest events --total 2000")
+    ctl.expect("P99", "bench latency events --warmup 20 --total 200")
+    ctl.expect(".", "bench fanout events --warmup 20 --total 200")
+    ctl.expect("P99", "bench cache primary --warmup 20 --total 200")
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_trim_of_the_preview(cluster, felixctl_preview, nodes):
+    cluster.up(nodes, shards=6)
+    ctl = Felixctl(cluster, felixctl_preview, cluster.brokers[-1:])
+    # A record without a key goes to shard 0.
+    ctl.expect(".", "pub sharded old --count 3")
+    ctl.expect(".", "pub sharded kept")
+    ctl.expect_refusal("4", "stream trim sharded --shard 0 --before 3 --expected-offset 3")
+    ctl.expect("3", "stream trim sharded --shard 0 --before 3 --expected-offset 4 --headers note")
+    ctl.expect("kept", "sub sharded --shard 0 --from earliest --count 1")

@@ -1,10 +1,4 @@
-#!/usr/bin/env python3
-"""The gateway as its callers see it: the programs of docs/http.md, each resource, tokens, TLS, a stop, and schemathesis.
-
-    tests/acceptance/gateway.py DIRECTORY_OF_THE_PROGRAMS [PART...]
-
-It needs etcd, curl, jq, node, go, java and schemathesis on the PATH.
-"""
+"""The gateway as its callers see it: the programs of docs/http.md, each resource, tokens, TLS, and schemathesis."""
 
 import base64
 import json
@@ -14,14 +8,13 @@ import signal
 import socket
 import ssl
 import subprocess
-import sys
-import time
-import urllib.request
 from itertools import islice
 from urllib.parse import quote
 
-from gateway_site import CACHES, EVERYTHING, STREAMS, Gateway, token_of
-from restartable import PATIENCE_S, ROOT, cluster_of, until
+import pytest
+from gateways import CACHES, EVERYTHING, STREAMS, Gateway, token_of
+from harness import PATIENCE_S, ROOT, require_programs, until
+from hosts import unshare
 
 EVENTS, WIDE, STATE = f"{STREAMS}/events", f"{STREAMS}/wide", f"{CACHES}/primary"
 ALL_BYTES = bytes(range(256))
@@ -37,37 +30,61 @@ def payload_of(record):
     return record["payload"].encode() if "payload" in record else base64.b64decode(record["payload_base64"])
 
 
-def shell(cluster, *words):
-    variables = cluster.client_variables()
-    return subprocess.run([cluster.program, *words], env=variables, capture_output=True, check=False, text=True)
+def start(cluster):
+    cluster.serve(3)
+    cluster.create("stream", "events")
+    cluster.create("stream", "wide", 6)
+    cluster.create("cache", "primary", 3)
 
 
-def manual(cluster, gateway):
+shared = pytest.mark.shares_cluster(set_up=start)
+
+
+@pytest.fixture
+def gateway(cluster):
+    return Gateway(cluster)
+
+
+def first_block(title):
     page = (ROOT / "docs/http.md").read_text()
-    blocks = dict(re.findall(r"^## ([^\n]*)\n(?:(?!^## ).)*?^```\w+\n(.*?)^```", page, re.DOTALL | re.MULTILINE))
-    variables = os.environ | {"FELIX_GATEWAY": gateway.url, "FELIX_AUTH_TOKEN": cluster.token}
-    variables |= {"no_proxy": gateway.host, "GOCACHE": os.path.expanduser("~/.cache/go-build")}
+    return dict(re.findall(r"(?ms)^## ([^\n]*)\n(?:(?!^## ).)*?^```\w+\n(.*?)^```", page))[title]
 
-    def is_finished():
-        group = shell(cluster, "group", "describe", "stream/t1/default/events", "billing", "--json")
-        return json.loads(group.stdout)["shards"][0]["lag"] == 0
 
-    for language, (file, command) in PROGRAMS.items():
-        (cluster.work / file).write_text(blocks[language])
-        pipes = {"stdout": subprocess.PIPE, "text": True, "start_new_session": True}
-        with subprocess.Popen(command.split(), cwd=cluster.work, env=variables, **pipes) as worker:
-            try:
-                assert f"hello from {language}\n" in worker.stdout, language
-                until(is_finished, f"the ack from {language}")
-            finally:
-                os.killpg(worker.pid, signal.SIGKILL)
-        until(lambda: gateway.metrics()["polls"] == 0, "the end of the worker's poll")
+def caller_variables(cluster, gateway):
+    """A program of the page knows only the gateway and its token."""
+    variables = {name: value for name, value in cluster.env.items() if not name.startswith("FELIX_")}
+    return variables | {"FELIX_GATEWAY": gateway.url, "FELIX_AUTH_TOKEN": cluster.token, "no_proxy": gateway.host}
+
+
+@shared
+@pytest.mark.needs("curl", "jq")
+@pytest.mark.parametrize("language", PROGRAMS)
+def test_worker_of_the_manual(cluster, gateway, language):
+    file, command = PROGRAMS[language]
+    require_programs(command.split()[0])
+    (cluster.work / file).write_text(first_block(language))
+    variables = caller_variables(cluster, gateway)
+    worker = cluster.start(f"exec {command}", env=variables, stderr=None, text=True, start_new_session=True)
+    try:
+        assert any(line == f"hello from {language}\n" for line in worker.stdout), "the worker has ended"
+        until(lambda: cluster.group_total("stream/t1/default/events", "billing", "lag") == 0, "the worker's ack")
+    finally:
+        os.killpg(worker.pid, signal.SIGKILL)
+    until(lambda: gateway.metrics()["polls"] == 0, "the end of the worker's poll")
+
+
+@shared
+@pytest.mark.needs("curl")
+def test_lock_of_the_manual(cluster, gateway):
+    variables = caller_variables(cluster, gateway)
     for _ in range(2):
-        printed = subprocess.check_output(["sh", "-ec", blocks["A lock"]], env=variables, text=True, timeout=25)
+        # Shorter than the lock's TTL, so the second run succeeds only if the first has released the lock.
+        printed = subprocess.check_output(["sh", "-ec", first_block("A lock")], env=variables, text=True, timeout=25)
         assert re.fullmatch(r'working with the fencing token "\d+"\n', printed), printed
 
 
-def records(cluster, gateway):
+@shared
+def test_records(cluster, gateway):
     caller = gateway.caller()
     cluster.create("stream", "odd%3F%20%C3%A9")
     odd = f"{STREAMS}/{quote('odd? é', safe='')}"
@@ -85,7 +102,7 @@ def records(cluster, gateway):
     assert [payload_of(json.loads(event["data"])) for event in events] == payloads
     caller.expect(400, "GET", f"{odd}/records?from=500", says="ends at offset")
     trimmer = token_of(cluster, permissions=[*EVERYTHING, "stream.trim:stream:t1/*/*"])
-    trim = shell(cluster, "trim", "stream/t1/default/odd%3F%20%C3%A9", "--before=2", "--yes", f"--token={trimmer}")
+    trim = cluster.attempt("trim", "stream/t1/default/odd%3F%20%C3%A9", "--before=2", "--yes", f"--token={trimmer}")
     assert trim.returncode == 0, trim.stderr
     caller.expect(410, "GET", f"{odd}/records?from=1", says="now begins at offset 2")
     caller.expect(410, "GET", f"{odd}/events", headers={"Last-Event-ID": opening["id"]})
@@ -116,9 +133,11 @@ def records(cluster, gateway):
     caller.expect(400, "GET", f"{EVENTS}/events", headers={"Last-Event-ID": start["id"]})
 
 
-def other_shards(cluster, gateway):
+@shared
+def test_other_shards(cluster, gateway):
     """A stream is created again with more shards and with fewer, while sessions know its old ones."""
-    path, name = f"{STREAMS}/again", "stream/t1/default/again"
+    path = f"{STREAMS}/again"
+    name = "stream/t1/default/again"
     reader, publisher, worker = (gateway.caller(token_of(cluster)) for _ in range(3))
     for shards in (2, 8, 1):
         cluster.manage("create", name, f"--shards={shards}", "--replicas=1")
@@ -138,11 +157,13 @@ def other_shards(cluster, gateway):
         assert json.loads(next(events)["data"])["status"] == 404
 
 
-def full_queue(cluster, gateway):
+@shared
+def test_full_queue(cluster, gateway):
     """A batch of which one shard refuses its part."""
     queue = "--keep-for=g", "--max-backlog-bytes=1MiB", "--shards=2", "--replicas=1"
     cluster.manage("create", "stream/t1/default/full", *queue)
-    caller, path = gateway.caller(), f"{STREAMS}/full"
+    caller = gateway.caller()
+    path = f"{STREAMS}/full"
     shards = {caller.expect(200, "POST", f"{path}/records?key={key}", b"").json()["shard"]: key for key in "abcdefgh"}
     until(lambda: caller.ask("POST", f"{path}/records?key={shards[0]}", b"x" * 500_000).status != 200, "a full queue")
     assert caller.expect(429, "POST", f"{path}/records?key={shards[0]}", b"").headers["Retry-After"]
@@ -151,11 +172,14 @@ def full_queue(cluster, gateway):
     assert [record["outcome"] for record in problem["records"]] == ["not_stored", "stored"], problem
 
 
-def groups(cluster, gateway):
+@shared
+def test_groups(cluster, gateway):
     queue = "--shards=4", "--replicas=1", "--group-order=shard", "--group-max-attempts=2", "--group-retry-delays=1h"
     cluster.manage("create", "stream/t1/default/jobs", *queue)
-    caller, other = gateway.caller(), Gateway(cluster).caller()
-    jobs, group = f"{STREAMS}/jobs", f"{STREAMS}/jobs/groups/a%2Fb"
+    caller = gateway.caller()
+    other = Gateway(cluster).caller()
+    jobs = f"{STREAMS}/jobs"
+    group = f"{jobs}/groups/a%2Fb"
 
     def poll(query=""):
         return caller.expect(200, "POST", f"{group}/poll?limit=5&{query}").json()["records"]
@@ -178,14 +202,16 @@ def groups(cluster, gateway):
     settle("nack", again)
     last = caller.expect(200, "POST", f"{group}/next?wait_ms=60000")
     assert (last.body, last.headers["Felix-Attempts"]) == (b"c", "1")
-    letters = shell(cluster, "group", "dead-letters", "stream/t1/default/jobs", "a/b", "--json").stdout
+    letters = cluster.attempt("group", "dead-letters", "stream/t1/default/jobs", "a/b", "--json").stdout
     assert json.loads(letters)["payload"] == "b"
     settle("nack", {"receipt": last.headers["Felix-Receipt"]})
     assert poll("wait_ms=200") == [], "the stream's delay holds"
 
 
-def caches(cluster, gateway):
-    caller, name = gateway.caller(), "a/../b ?#%+é\r\n"
+@shared
+def test_caches(cluster, gateway):
+    caller = gateway.caller()
+    name = "a/../b ?#%+é\r\n"
     key, counter = (f"{STATE}/{kind}/{quote(name, safe='')}" for kind in ("keys", "counters"))
     caller.expect(404, "GET", key, says="no_such_key")
     caller.expect(412, "PUT", key, b"", headers={"If-Match": '"0"'})
@@ -205,17 +231,18 @@ def caches(cluster, gateway):
 
     caller.expect(404, "GET", counter)
     assert caller.expect(200, "POST", counter).json() == {"value": 1}
-    assert shell(cluster, "cache", "add", "cache/t1/default/primary", name, "-8").stdout == "-7\n"
+    assert cluster.attempt("cache", "add", "cache/t1/default/primary", name, "-8").stdout == "-7\n"
     assert caller.expect(200, "GET", counter).json() == {"value": -7}
-    assert "stands at -7" in shell(cluster, "cache", "get", "cache/t1/default/primary", name).stderr
+    assert "stands at -7" in cluster.attempt("cache", "get", "cache/t1/default/primary", name).stderr
     caller.expect(400, "POST", counter, b"5", says="in the URL")
     caller.expect(400, "POST", counter, headers={"If-Match": first})
     caller.expect(400, "POST", f"{counter}?add={-(2**63)}")
     put = "cache", "put", "cache/t1/default/primary", "taken", "v", "--if-absent"
-    assert [shell(cluster, *put).returncode for _ in range(2)] == [0, 1]
+    assert [cluster.attempt(*put).returncode for _ in range(2)] == [0, 1]
 
 
-def tokens(cluster, _):
+@shared
+def test_tokens(cluster):
     gateway = Gateway(cluster, "--log=trace")
     owner = gateway.caller()
     owner.expect(204, "PUT", f"{STATE}/keys/secret", b"s")
@@ -251,13 +278,20 @@ def tokens(cluster, _):
     assert cluster.token.split(".")[2] not in gateway.log.read_text()
 
 
-def transport(cluster, _):
-    refused = shell(cluster, "gateway", "--listen=192.0.2.1:5080")
-    assert refused.returncode == 2 and "--trusted-network" in refused.stderr
-    pki = cluster.work / "pki"
-    gateway = Gateway(cluster, f"--tls-cert={pki}/broker-1/client-cert.pem --tls-key={pki}/broker-1/client-key.pem")
+@shared
+def test_plaintext_beyond_loopback_is_refused(cluster):
+    """The namespace has no network, so even a gateway that tried to listen there would serve nobody."""
+    isolate = " ".join(unshare("--net"))
+    cluster.run(f"{isolate} felix-uring gateway --listen=192.0.2.1:5080", status=2, says="--trusted-network")
+
+
+@shared
+def test_tls(cluster):
+    pki = cluster.brokers[0].pki
+    gateway = Gateway(cluster, f"--tls-cert={pki}/client-cert.pem --tls-key={pki}/client-key.pem")
     assert gateway.url.startswith("https://")
-    caller, context = gateway.caller(), ssl.create_default_context(cafile=pki / "ca.pem")
+    caller = gateway.caller()
+    context = ssl.create_default_context(cafile=cluster.ca)
     plain = socket.create_connection((gateway.host, gateway.port), PATIENCE_S)
     caller.connection.sock = context.wrap_socket(plain, server_hostname="localhost")
     caller.expect(200, "GET", "/ready")
@@ -265,7 +299,8 @@ def transport(cluster, _):
     Gateway(cluster, "--server-name=stranger").caller().expect(503, "GET", "/ready")
 
 
-def stop(cluster, _):
+@shared
+def test_stop(cluster):
     gateway = Gateway(cluster)
     idle, worker, publisher = gateway.caller(), gateway.caller(), gateway.caller()
     idle.expect(200, "GET", WIDE)
@@ -280,53 +315,36 @@ def stop(cluster, _):
     assert publisher.receive().status == 200 and gateway.process.wait(PATIENCE_S) == 0
 
 
-def lost_seed(cluster, _):
+def test_lost_seed(cluster):
+    cluster.serve(3)
+    cluster.create("stream", "wide", 6)
     seed = cluster.brokers[0]
     gateway = Gateway(cluster, f"--addr={seed.client}")
     gateway.caller().expect(200, "GET", WIDE)
-    seed.process.terminate()
-    seed.process.wait(PATIENCE_S)
+    seed.stop()
     gateway.caller(token_of(cluster)).expect(200, "POST", f"{WIDE}/records", b"")
     gateway.caller().expect(200, "GET", "/ready")
 
 
-def description(cluster, gateway):
-    """Half of the runs use names that exist, so that they get past the 404."""
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{gateway.url}/openapi.json") as answer:
-        paths = json.load(answer)["paths"]
-    assert len(paths) > 10
-    cluster.create("stream", "fuzz", 2)
-    cluster.create("cache", "fuzz")
-    known = '[parameters]\ntenant = "t1"\nnamespace = "default"\nname = "fuzz"\nwait_ms = 1\n'
+@pytest.mark.parametrize("names", ["existing", "generated"])
+def test_description(cluster, sizes, names):
+    """Schemathesis checks the gateway against its OpenAPI description. Only existing names get past the 404."""
+    cluster.serve(3)
+    gateway = Gateway(cluster)
+    assert len(gateway.caller(token="").expect(200, "GET", "/openapi.json").json()["paths"]) > 10
     checks = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
-    run = f"""run {gateway.url}/openapi.json --checks={checks},ignored_auth,unsupported_method
-        --seed=1 --max-examples={os.environ.get("EXAMPLES", "20")} --request-timeout={PATIENCE_S}
-        --phases=coverage,fuzzing --suppress-health-check=all"""
-    # An event stream has no end, so it is only asked for with names that do not exist.
-    for config, more in ((known, ["--exclude-operation-id=follow"]), ("", [])):
-        (cluster.work / "schemathesis.toml").write_text(config)
-        command = ["schemathesis", *run.split(), *more, f"--header=Authorization: Bearer {cluster.token}"]
-        variables = os.environ | {"no_proxy": gateway.host}
-        ran = subprocess.run(command, cwd=cluster.work, env=variables, text=True, capture_output=True, check=False)
-        assert ran.returncode == 0, ran.stdout[-6000:] + ran.stderr
-        print(re.search(r"\d+ generated.*", ran.stdout)[0])
-
-
-PARTS = [manual, records, other_shards, full_queue, groups, caches, tokens, transport, stop, description, lost_seed]
-
-
-def main():
-    with cluster_of(3, sys.argv[1]) as cluster:
-        cluster.create("stream", "events")
-        cluster.create("stream", "wide", 6)
-        cluster.create("cache", "primary", 3)
-        gateway = Gateway(cluster)
-        for part in PARTS:
-            if part.__name__ in sys.argv[2:] or not sys.argv[2:]:
-                began = time.monotonic()
-                part(cluster, gateway)
-                print(f"ok: {part.__name__} in {time.monotonic() - began:.0f} s", flush=True)
-
-
-if __name__ == "__main__":
-    main()
+    run = f"""schemathesis run {gateway.url}/openapi.json --checks={checks},ignored_auth,unsupported_method
+        --seed=1 --max-examples={sizes.get("examples", 20)} --request-timeout={PATIENCE_S}
+        --phases=coverage,fuzzing --suppress-health-check=all""".split()
+    if names == "existing":
+        cluster.create("stream", "fuzz", 2)
+        cluster.create("cache", "fuzz")
+        known = '[parameters]\ntenant = "t1"\nnamespace = "default"\nname = "fuzz"\nwait_ms = 1\n'
+        (cluster.work / "schemathesis.toml").write_text(known)
+        # An event stream has no end, so it is only requested with names that do not exist.
+        run.append("--exclude-operation-id=follow")
+    script = f"exec {' '.join(run)} --header='Authorization: Bearer {cluster.token}'"
+    process = cluster.start(script, env=caller_variables(cluster, gateway), stderr=None, text=True)
+    printed = process.communicate()[0]
+    assert process.returncode == 0, printed[-6000:]
+    print(re.search(r"\d+ generated.*", printed)[0])

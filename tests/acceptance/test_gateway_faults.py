@@ -1,22 +1,18 @@
-#!/usr/bin/env python3
-"""An ordered queue, an event stream and a lock through two gateways, while a leader and a gateway die and the brokers roll.
+"""An ordered queue, an event stream and a lock through two gateways, while a leader and a gateway die and brokers roll.
 
 No acknowledged job may be lost, doubled or first finished out of order. The event stream must have each record once.
-The lock must never have two holders, and its fencing tokens must rise. It needs etcd on the PATH.
+The lock must never have two holders, and its fencing tokens must rise.
 """
 
-import argparse
 import itertools
 import json
-import subprocess
-import sys
 import threading
 import time
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 
-from gateway_site import BROKEN, CACHES, STREAMS, Gateway
-from restartable import PATIENCE_S, cluster_of, until, verdict
+from gateways import BROKEN, CACHES, STREAMS, Gateway
+from harness import until
 
 JOBS, LOCK = f"{STREAMS}/jobs", f"{CACHES}/locks/keys/lock"
 SETTINGS = """--shards 12 --replicas 3 --keep-for billing --group-order shard --group-max-attempts 1000
@@ -58,7 +54,8 @@ class Run:
         self.holds = []
 
     def publish(self, publisher):
-        pair, numbers = Pair(self.gateways), itertools.count()
+        pair = Pair(self.gateways)
+        numbers = itertools.count()
         period_s = SECONDS * PUBLISHERS * BATCH / self.jobs
         while len(self.acknowledged) < self.jobs or not self.faults_are_over.is_set():
             keys = [f"{publisher}-{key}" for key in range(BATCH // 2)] * 2
@@ -82,10 +79,9 @@ class Run:
             jobs = answer.json()["records"] if answer and answer.status == 200 else []
             for job in jobs:
                 self.finished.setdefault(job["payload"])
+            receipts = [job["receipt"] for job in jobs]
             for _ in self.gateways:
-                if not jobs or pair.ask(
-                    "POST", f"{JOBS}/groups/billing/ack", {"receipts": [j["receipt"] for j in jobs]}
-                ):
+                if not jobs or pair.ask("POST", f"{JOBS}/groups/billing/ack", {"receipts": receipts}):
                     break
 
     def follow(self):
@@ -118,22 +114,21 @@ class Run:
 
 def cause_faults(cluster, run):
     def let_work():
-        jobs, holds = len(run.acknowledged), len(run.holds)
+        jobs = len(run.acknowledged)
+        holds = len(run.holds)
         until(lambda: len(run.acknowledged) > jobs + run.jobs / 20 and len(run.holds) > holds + 5, "work")
 
     def leader_of_lock():
-        shard = json.loads(cluster.run("cluster", "status", "--shard", "cache/t1/default/locks/0", "--json"))
-        node = (shard["state"].get("leader") or {}).get("node")
-        return next((broker for broker in cluster.brokers if broker.node == node), None)
+        return cluster.leader("cache/t1/default/locks/0")
 
     let_work()
     # Each broker also leads shards of the queue.
     leader = leader_of_lock()
-    leader.process.kill()
+    leader.kill()
     until(lambda: leader_of_lock() not in (leader, None), "a failover")
     let_work()
     leader.start()
-    cluster.run("status", leader.admin, "--caught-up", "--wait", f"--timeout={PATIENCE_S}s")
+    leader.wait_until("caught-up")
     run.gateways[0].process.kill()
     let_work()
     run.gateways[0].start()
@@ -165,16 +160,12 @@ def judge(run, log):
     yield from (f"a publish got {error}" for error in Counter(run.errors))
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("programs", help="the directory of the built programs")
-    parser.add_argument("--jobs", type=int, default=100_000)
-    parser.add_argument("--max-pause", type=float, help="the seconds that a publish may take; needs an idle host")
-    args = parser.parse_args()
-    with cluster_of(3, args.programs, is_patient=False) as cluster, ThreadPoolExecutor(64) as pool:
-        cluster.manage("create", "stream/t1/default/jobs", *SETTINGS.split())
-        cluster.create("cache", "locks")
-        run = Run([Gateway(cluster) for _ in range(2)], args.jobs)
+def test_queue_events_and_lock(cluster, sizes):
+    cluster.serve(3, fails_over=True)
+    cluster.manage("create", "stream/t1/default/jobs", *SETTINGS.split())
+    cluster.create("cache", "locks")
+    run = Run([Gateway(cluster) for _ in range(2)], sizes.get("jobs", 10_000))
+    with ThreadPoolExecutor(64) as pool:
         try:
             others = [pool.submit(task) for task in [run.follow, *[run.work] * WORKERS, *[run.compete] * RIVALS]]
             publishers = [pool.submit(run.publish, number) for number in range(PUBLISHERS)]
@@ -182,8 +173,7 @@ def main():
             run.faults_are_over.set()
             for publisher in publishers:
                 publisher.result()
-            consume = [cluster.program, "consume", "stream/t1/default/jobs", "--json"]
-            log = list(map(json.loads, subprocess.check_output(consume, env=cluster.client_variables()).splitlines()))
+            log = list(map(json.loads, cluster.command("consume", "stream/t1/default/jobs", "--json").splitlines()))
             until(lambda: all(record["payload"] in run.finished for record in log), "every job")
             until(lambda: len(run.events) >= len(log), "every event")
         finally:
@@ -197,10 +187,6 @@ def main():
     print(f"{len(run.acknowledged)} jobs acknowledged, {len(log)} stored; the lock was held {len(run.holds)} times")
     print(f"the longest publish took {run.longest_pause_s:.2f} s")
     failures = list(itertools.islice(judge(run, log), 20))
-    if args.max_pause and run.longest_pause_s > args.max_pause:
-        failures.append(f"a publish paused for more than {args.max_pause} s")
-    return verdict(failures)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    if "max_pause" in sizes and run.longest_pause_s > sizes["max_pause"]:
+        failures.append(f"a publish paused for more than {sizes['max_pause']} s")
+    assert not failures, "\n".join(failures)

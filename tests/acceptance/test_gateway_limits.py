@@ -1,7 +1,4 @@
-#!/usr/bin/env python3
 """Tries each limit of the gateway at ten times its size under a cap on memory, and 5,000 callers with a token each.
-
-tests/acceptance/gateway_limits.py DIRECTORY_OF_THE_PROGRAMS [--defaults] [PART...]
 
 Limits that count are lowered, so that a run is short. --defaults leaves them as they are.
 """
@@ -9,12 +6,12 @@ Limits that count are lowered, so that a run is short. --defaults leaves them as
 import contextlib
 import json
 import resource
-import sys
 from collections import Counter
 from itertools import islice
 
-from gateway_site import BROKEN, CACHES, STREAMS, Gateway, token_of
-from restartable import cluster_of, until
+import pytest
+from gateways import BROKEN, CACHES, STREAMS, Gateway, token_of
+from harness import until
 
 JOBS, STATE = f"{STREAMS}/jobs", f"{CACHES}/state"
 MIB = 1 << 20
@@ -22,7 +19,18 @@ MIB = 1 << 20
 DATA_BYTES = 1536 * MIB
 PEAK_MIB = 512
 CALLERS = 5000
-AT_DEFAULTS = "--defaults" in sys.argv
+
+
+def start(cluster):
+    most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    cluster.serve(3)
+    cluster.create("stream", "jobs", 12)
+    cluster.create("stream", "idle", 3)
+    cluster.create("cache", "state")
+
+
+shared = pytest.mark.shares_cluster(set_up=start)
 
 
 @contextlib.contextmanager
@@ -36,7 +44,8 @@ def capped(cluster, name, flags=""):
     gateway.process.kill()
 
 
-def sizes(cluster):
+@shared
+def test_large_requests(cluster):
     with capped(cluster, "large requests") as gateway:
         caller = gateway.caller()
         for method, path, limit in [
@@ -50,9 +59,8 @@ def sizes(cluster):
             with contextlib.suppress(*BROKEN):
                 caller.expect(413, method, path, (bytes(MIB) for _ in range(10 * limit // MIB)), says=str(limit))
         record = {"payload": ""}
-        assert (
-            len(caller.expect(200, "POST", f"{JOBS}/batch", {"records": [record] * 10_000}).json()["records"]) == 10_000
-        )
+        stored = caller.expect(200, "POST", f"{JOBS}/batch", {"records": [record] * 10_000}).json()["records"]
+        assert len(stored) == 10_000
         caller.expect(400, "POST", f"{JOBS}/batch", {"records": [record] * 100_000}, says="at most 10000")
         caller.expect(400, "POST", f"{JOBS}/groups/g/ack", {"receipts": [""] * 100_000}, says="at most 10000")
         caller.expect(400, "POST", f"{JOBS}/batch", b'{"records":' + b"[" * MIB)
@@ -65,8 +73,10 @@ def statuses_of(callers):
     return Counter(caller.receive().status for caller in callers)
 
 
-def buffers(cluster):
+@shared
+def test_buffers(cluster):
     """Bodies that stop short of their end, and answers that are not read."""
+    cluster.create("stream", "large")
     with capped(cluster, "unfinished bodies") as gateway:
         callers = [gateway.caller() for _ in range(128)]
         for caller in callers:
@@ -89,14 +99,15 @@ def buffers(cluster):
                 caller.connection.close()
 
 
-def limit_of(flag, lowered, default):
+def limit_of(sizes, flag, lowered, default):
     """The size of a limit in this run, and the flag that sets it."""
-    return (default, "") if AT_DEFAULTS else (lowered, f"--{flag}={lowered}")
+    return (default, "") if sizes.get("defaults") else (lowered, f"--{flag}={lowered}")
 
 
-def many_shards(cluster):
+def test_many_shards(cluster, sizes):
     """Batches and waiting polls that each reach every shard."""
-    limit, flags = limit_of("max-watched-shards", 20_000, 100_000)
+    start(cluster)
+    limit, flags = limit_of(sizes, "max-watched-shards", 20_000, 100_000)
     cluster.manage("create", "stream/t1/default/wide", "--shards=4096", "--replicas=1")
     batch = {"records": [{"key": str(key), "payload": "x" * 100} for key in range(10_000)]}
     for path, body in (("batch", batch), ("groups/g/poll?wait_ms=1000", None)):
@@ -109,8 +120,9 @@ def many_shards(cluster):
     cluster.manage("remove", "stream/t1/default/wide", "--now")
 
 
-def connections(cluster):
-    limit, flags = limit_of("max-connections", 100, 10_000)
+@shared
+def test_connections(cluster, sizes):
+    limit, flags = limit_of(sizes, "max-connections", 100, 10_000)
     with capped(cluster, "connections", flags) as gateway:
         callers = [gateway.caller() for _ in range(limit)]
         for _ in range(9):
@@ -123,8 +135,9 @@ def connections(cluster):
             caller.connection.close()
 
 
-def polls(cluster):
-    limit, flags = limit_of("max-polls", 100, 8000)
+@shared
+def test_polls(cluster, sizes):
+    limit, flags = limit_of(sizes, "max-polls", 100, 8000)
     path = f"{STREAMS}/idle/groups/g/poll?wait_ms=60000"
     with capped(cluster, "polls", flags) as gateway:
         workers = [gateway.caller() for _ in range(limit)]
@@ -139,7 +152,8 @@ def polls(cluster):
         until(lambda: not gateway.metrics()["polls"], "the end of the polls")
 
 
-def event_streams(cluster):
+@shared
+def test_event_streams(cluster):
     """At the default, since each has connections of its own."""
     with capped(cluster, "event streams") as gateway:
         readers = [gateway.caller() for _ in range(2560)]
@@ -153,8 +167,9 @@ def event_streams(cluster):
         until(lambda: not gateway.metrics()["event_streams"], "the end of the event streams")
 
 
-def sessions(cluster):
-    limit, flags = limit_of("max-sessions", 100, 10_000)
+@shared
+def test_sessions(cluster, sizes):
+    limit, flags = limit_of(sizes, "max-sessions", 100, 10_000)
     with capped(cluster, "sessions", flags) as gateway:
         caller = gateway.caller()
         for number in range(10 * limit):
@@ -165,7 +180,8 @@ def sessions(cluster):
         assert metrics["sessions"] <= limit and metrics["broker_connections"] <= limit / 5, metrics
 
 
-def broker_connections(cluster):
+@shared
+def test_broker_connections(cluster):
     """Ten times the tokens that two connections carry. Whoever is refused has changed nothing."""
     counter = f"{STATE}/counters/admitted"
     with capped(cluster, "connections to brokers", "--max-broker-connections=2") as gateway:
@@ -184,24 +200,25 @@ def broker_connections(cluster):
         assert added == 1 + len(answers) - len(refusals)
 
 
-@contextlib.contextmanager
-def timeouts(cluster):
-    """Callers that stop before their headers, in their body, and in their answer. Other parts run while they wait."""
+def test_stalled_callers(cluster):
+    """Callers stop before their headers, in their body, and in their answer. This only waits, so it shares nothing."""
+    start(cluster)
     with capped(cluster, "stalled callers") as gateway:
         gateway.caller().expect(204, "PUT", f"{STATE}/keys/unread", bytes(10 * MIB))
         silent, unfinished, unread = (gateway.caller() for _ in range(3))
         silent.connection.connect()
         unfinished.send("POST", f"{JOBS}/records", b"half", {"Content-Length": "8"})
         unread.send("GET", f"{STATE}/keys/unread")
-        yield
         assert unfinished.receive().status == 408
         assert silent.connection.sock.recv(1) == b""
         until(lambda: gateway.metrics()["connections"] == 1, "the end of a connection that reads nothing")
         assert gateway.metrics()["buffered_bytes"] == 0
 
 
-def slow_readers(cluster):
+@shared
+def test_slow_readers(cluster):
     """Each is 250 MB behind."""
+    cluster.manage("create", "stream/t1/default/backlog", "--shards=64", "--replicas=1")
     with capped(cluster, "slow readers") as gateway:
         batch = json.dumps({"records": [{"key": str(key), "payload": "x" * 1000} for key in range(5000)]}).encode()
         publisher = Gateway(cluster).caller()
@@ -212,7 +229,8 @@ def slow_readers(cluster):
         assert len(places) == 250_000
 
 
-def many_callers(cluster):
+@shared
+def test_many_callers(cluster):
     """All at once, on connections that stay open, and then all waiting in polls."""
     with capped(cluster, f"{CALLERS} callers") as gateway:
         callers = [gateway.caller(token_of(cluster)) for _ in range(CALLERS)]
@@ -225,37 +243,3 @@ def many_callers(cluster):
         statuses = statuses_of(callers)
         assert statuses == {200: CALLERS}, statuses
         print(f"{gateway.metrics()['broker_connections']:.0f} connections to brokers")
-
-
-PARTS = [
-    sizes,
-    buffers,
-    connections,
-    polls,
-    event_streams,
-    sessions,
-    broker_connections,
-    slow_readers,
-    many_callers,
-    many_shards,
-]
-
-
-def main():
-    most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
-    with cluster_of(3, sys.argv[1]) as cluster:
-        cluster.create("stream", "jobs", 12)
-        cluster.create("stream", "idle", 3)
-        cluster.create("stream", "large")
-        cluster.create("cache", "state")
-        cluster.manage("create", "stream/t1/default/backlog", "--shards=64", "--replicas=1")
-        chosen = [part for part in PARTS if part.__name__ in sys.argv]
-        with contextlib.nullcontext() if chosen else timeouts(cluster):
-            for part in chosen or PARTS:
-                part(cluster)
-    print("ok")
-
-
-if __name__ == "__main__":
-    main()

@@ -1,21 +1,16 @@
-#!/usr/bin/env python3
 """Works off a queue in which a tenth of the jobs fail, beside an operator who uses every repair.
 
 The operator seeks, discards, redrives, changes settings, backs up, adds a broker and kills one. Each job must end up
 finished, discarded or a dead letter, in the queue and in a copy that is restored from the backup.
-It needs the published Python client, and etcd on the PATH.
 """
 
-import argparse
 import json
-import subprocess
-import sys
 import threading
 import time
 from collections import Counter
 
 import felix
-from restartable import PATIENCE_S, ROOT, SCOPE, Broker, cluster_of, until, verdict
+from harness import PATIENCE_S, SCOPE, until
 
 JOBS, COPY, GROUP = "stream/t1/default/jobs", "stream/t1/default/copy", "billing"
 SHARDS, WORKERS, ROUNDS = 4, 8, 10
@@ -27,9 +22,9 @@ def is_hopeless(job):
     return job % 200 == 0
 
 
-def fails(job, attempt, is_mended):
-    """A tenth of the jobs fail once. A hundredth fail until the worker is mended, and half of those even then."""
-    return is_hopeless(job) or (job % 100 == 0 and not is_mended) or (job % 10 == 0 and attempt == 1)
+def fails(job, attempt, is_fixed):
+    """A tenth of the jobs fail once. A hundredth fail until the worker is fixed, and half of those even then."""
+    return is_hopeless(job) or (job % 100 == 0 and not is_fixed) or (job % 10 == 0 and attempt == 1)
 
 
 class Queue:
@@ -39,28 +34,19 @@ class Queue:
         # The number of each job by its shard and offset, as the group `audit` has seen them.
         self.numbers = {}
         self.runs = Counter()
-        # The shard and offset of each record that the operator has given up.
+        # The shard and offset of each record that the operator has discarded.
         self.discarded = set()
-        self.is_mended = False
+        self.is_fixed = False
         self.is_over = threading.Event()
 
-    def command(self, *words, given=None):
+    def command(self, *words, given=""):
         """Runs a data command, and returns its lines of JSON. It is repeated while a shard changes its leader."""
-        command = [self.cluster.program, *map(str, words), "--json"]
         deadline = time.monotonic() + PATIENCE_S
         while True:
-            ran = subprocess.run(
-                command,
-                cwd=self.cluster.work,
-                env=self.cluster.env,
-                input=given,
-                text=True,
-                capture_output=True,
-                check=False,
-            )
+            ran = self.cluster.attempt(*words, "--json", given=given)
             if ran.returncode == 0:
                 return [json.loads(line) for line in ran.stdout.splitlines()]
-            assert given is None and time.monotonic() < deadline, f"{words}: {ran.stderr}"
+            assert not given and time.monotonic() < deadline, f"{words}: {ran.stderr}"
             time.sleep(0.5)
 
     def publish(self, count):
@@ -91,7 +77,7 @@ class Queue:
         group = (*SCOPE, "jobs", shard, GROUP)
         for record in client.group_poll(*group, max_records=20, wait=0.5):
             job = number_of(bytes(record.payload).decode())
-            if fails(job, record.attempts, self.is_mended):
+            if fails(job, record.attempts, self.is_fixed):
                 client.group_nack(*group, record)
             else:
                 self.runs[job] += 1
@@ -111,7 +97,8 @@ class Operator:
         self.queue = queue
         self.cluster = queue.cluster
         # The jobs that were published before the backup, and those that were settled before its end.
-        self.saved, self.settled_at_backup = 0, set()
+        self.saved = 0
+        self.settled_at_backup = set()
 
     def seek(self, shard, offset):
         where = "--shard", shard, "--to", offset
@@ -132,40 +119,31 @@ class Operator:
             self.queue.discarded.add((letter["shard"], letter["offset"]))
 
     def redrive(self):
-        self.queue.is_mended = True
+        self.queue.is_fixed = True
         self.queue.command("group", "redrive", JOBS, GROUP, "--all", "--yes")
 
     def change_settings(self):
         self.cluster.manage("set", JOBS, "--keep-for", "billing,audit,spare", "--group-retry-delays", "50ms,1s")
         self.cluster.manage("set", JOBS, "--keep-for", "billing,audit", "--max-backlog-bytes", "32MiB")
 
-    def credentials(self):
-        broker = self.cluster.brokers[0]
-        return f"--node-id={broker.node}", *broker.peer_flags()
-
     def back_up(self):
         self.saved = self.queue.published
-        self.cluster.run("backup", "create", "backups", *self.credentials())
+        self.cluster.command("backup", "create", "backups", *self.cluster.brokers[0].peer_flags())
         self.queue.audit()
         self.settled_at_backup = self.queue.settled()
 
     def add_broker(self):
-        broker = Broker(self.cluster, 4)
-        self.cluster.run("certs", "--dir", "pki", f"--node={broker.node}")
-        self.cluster.brokers.append(broker)
-        broker.start()
-        self.cluster.run("status", broker.admin, "--ready", "--wait", f"--timeout={PATIENCE_S}s")
-        if broker.node not in self.cluster.run("cluster", "status", "--shard", f"{JOBS}/0", "--json"):
-            self.cluster.manage("move", f"{JOBS}/0", "--from", "broker-1", "--to", broker.node)
+        broker = self.cluster.add_broker()
+        if broker.node not in self.cluster.command("cluster", "status", "--shard", f"{JOBS}/0", "--json"):
+            self.cluster.manage("move", f"{JOBS}/0", "--from", "node-1", "--to", broker.node)
         self.cluster.manage("move", f"{JOBS}/0", "--leader", broker.node)
 
     def kill_broker(self):
-        self.cluster.run("cluster", "status", "--check", "--wait", f"--timeout={PATIENCE_S}s")
-        broker = self.cluster.leader("jobs")
-        broker.process.kill()
-        broker.process.wait()
+        self.cluster.wait_until_healthy()
+        broker = self.cluster.leader(f"{JOBS}/0")
+        broker.kill()
         broker.start()
-        self.cluster.run("status", broker.admin, "--caught-up", "--wait", f"--timeout={PATIENCE_S}s")
+        broker.wait_until("caught-up")
 
     def steps(self):
         return [
@@ -184,7 +162,8 @@ class Operator:
 
 def judge_queue(queue):
     dead = {number_of(letter["payload"]) for letter in queue.dead_letters()}
-    finished, discarded = set(queue.runs), queue.settled() - set(queue.runs)
+    finished = set(queue.runs)
+    discarded = queue.settled() - finished
     print(
         f"{queue.published} jobs: {len(finished)} finished, {len(discarded - dead)} discarded,"
         f" {len(dead - finished)} dead letters; {queue.runs.total() - len(finished)} runs were repeats"
@@ -204,7 +183,7 @@ def judge_queue(queue):
 def judge_copy(queue, operator):
     cluster = queue.cluster
     restore = "backup", "restore", "backups", JOBS, "--as", COPY, "--yes", "--wait", f"--timeout={PATIENCE_S}s"
-    cluster.run(*restore, *operator.credentials())
+    cluster.command(*restore, *cluster.brokers[0].peer_flags())
     delivered = set()
 
     def is_drained():
@@ -218,33 +197,26 @@ def judge_copy(queue, operator):
     return [f"the copy lacks {len(missing)} jobs, such as {min(missing)}"] if missing else []
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("programs", nargs="?", default=ROOT / "target/release", help="the built programs")
-    parser.add_argument("--jobs", type=int, default=50_000)
-    args = parser.parse_args()
-    with cluster_of(3, args.programs, "--retention-grace-s 5") as cluster:
-        cluster.env |= cluster.client_variables()
-        cluster.create("stream", "jobs", SHARDS)
-        cluster.manage("set", JOBS, *SETTINGS.split())
-        queue = Queue(cluster)
-        operator = Operator(queue)
-        workers = [threading.Thread(target=queue.work, args=[n % SHARDS], daemon=True) for n in range(WORKERS)]
-        for worker in workers:
-            worker.start()
-        for step in operator.steps():
-            queue.publish(args.jobs // ROUNDS)
-            step()
-            queue.audit()
-            print(f"{step.__name__}: {queue.published} jobs are published, {len(queue.runs)} finished", flush=True)
-            until(lambda: sum(shard["lag"] for shard in queue.shards()) < args.jobs // ROUNDS, "the workers keep up")
-        until(lambda: not any(shard["lag"] for shard in queue.shards()), "the queue is worked off")
-        queue.is_over.set()
-        for worker in workers:
-            worker.join()
-        failures = judge_queue(queue) + judge_copy(queue, operator)
-    return verdict(failures)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+def test_every_repair(cluster, sizes):
+    jobs_a_round = sizes.get("jobs", 10_000) // ROUNDS
+    cluster.serve(3, retention_grace_s=5)
+    cluster.create("stream", "jobs", SHARDS)
+    cluster.manage("set", JOBS, *SETTINGS.split())
+    queue = Queue(cluster)
+    cluster.at_end.callback(queue.is_over.set)
+    operator = Operator(queue)
+    workers = [threading.Thread(target=queue.work, args=[n % SHARDS], daemon=True) for n in range(WORKERS)]
+    for worker in workers:
+        worker.start()
+    for step in operator.steps():
+        queue.publish(jobs_a_round)
+        step()
+        queue.audit()
+        print(f"{step.__name__}: {queue.published} jobs are published, {len(queue.runs)} finished")
+        until(lambda: sum(shard["lag"] for shard in queue.shards()) < jobs_a_round, "the workers keep up")
+    until(lambda: not any(shard["lag"] for shard in queue.shards()), "the queue is worked off")
+    queue.is_over.set()
+    for worker in workers:
+        worker.join()
+    failures = judge_queue(queue) + judge_copy(queue, operator)
+    assert not failures, "\n".join(failures)

@@ -1,87 +1,75 @@
-#!/usr/bin/env python3
-"""A published client with a token provider works through the expiry of its tokens, and loses nothing.
+"""A published client with a token provider works through the expiry of its tokens, and loses nothing."""
 
-tests/acceptance/renewal.py UP.JSON
-"""
-
-import json
-import sys
-import threading
 import time
-from collections.abc import Callable
-from typing import Any
+from concurrent.futures import ThreadPoolExecutor
 
 import felix
 import jwt
+import pytest
+from harness import PATIENCE_S, SCOPE
 
 LEEWAY_S = 60
 # A broker accepts each token for this long.
 LIFE_S = 4
 RUN_S = 3 * LIFE_S
 ACTIONS = ("stream.publish", "stream.subscribe", "cache.read", "cache.write")
+STREAM, CACHE = (*SCOPE, "events"), (*SCOPE, "primary")
 
 
-def mint(cluster: dict[str, Any]) -> str:
+def mint(cluster):
     now = int(time.time())
-    claims = {"iss": "felix-auth", "aud": "felix-broker", "tid": cluster["tenant"], "sub": "renewal"}
+    claims = {"iss": "felix-auth", "aud": "felix-broker", "tid": "t1", "sub": "renewal"}
     claims |= {"iat": now - 2 * LEEWAY_S, "exp": now - LEEWAY_S + LIFE_S, "perms": [f"{it}:*" for it in ACTIONS]}
-    with open(cluster["signing_key"]) as key:
-        return jwt.encode(claims, key.read(), "EdDSA")
+    return jwt.encode(claims, cluster.signing_key.read_text(), "EdDSA")
 
 
-def collect(receive: Callable[[], bytes | None], into: list[bytes]) -> threading.Thread:
-    def run() -> None:
-        while b"end" not in into[-1:]:
-            if (item := receive()) is not None:
-                into.append(item)
+def collect(receive, prefix):
+    """Returns the payloads with that prefix, up to the one that says `end`."""
+    payloads = []
+    deadline = time.monotonic() + RUN_S + PATIENCE_S
+    while prefix + b"end" not in payloads[-1:] and time.monotonic() < deadline:
+        if (payload := receive()) is not None and payload.startswith(prefix):
+            payloads.append(payload)
+    return payloads
 
-    thread = threading.Thread(target=run, daemon=True)
-    thread.start()
-    return thread
 
-
-def until_taken(call: Callable[[], object], failures: list[str]) -> None:
+def put(client, key, value):
+    """The client does not repeat a put whose connection ends with its token."""
+    failures = []
     for _ in range(4):
         try:
-            call()
-            return
+            return client.cache_put(*CACHE, key, value)
         except felix.ConnectionError as error:
             failures.append(str(error))
-    raise AssertionError(failures[-4:])
+    raise AssertionError(failures)
 
 
-def check(cluster: dict[str, Any], address: str) -> None:
-    tenant, namespace = cluster["tenant"], cluster["namespace"]
-    stream, cache = (tenant, namespace, cluster["stream"]), (tenant, namespace, cluster["cache"])
-    client = felix.Client(address, tenant_id=tenant, token_provider=lambda: mint(cluster), ca_file=cluster["ca"])
-    subscription, watch = client.subscribe(*stream), client.watch_cache(*cache, felix.CacheWatchFilter.key("renewal"))
-    events: list[bytes] = []
-    changes: list[bytes] = []
-    readers = [
-        collect(lambda: getattr(subscription.next_event(timeout=5), "payload", None), events),
-        collect(lambda: getattr(watch.recv(timeout=5), "value", None), changes),
-    ]
-    sent: list[bytes] = []
-    failures: list[str] = []
-    ends = time.monotonic() + RUN_S
-    while b"end" not in sent[-1:]:
-        sent.append(b"%d" % len(sent) if time.monotonic() < ends else b"end")
-        client.publish(*stream, sent[-1], at_least_once=True)
-        until_taken(lambda: client.cache_put(*cache, "renewal", sent[-1]), failures)
-        time.sleep(0.01)
-    for reader in readers:
-        reader.join(10)
-    assert events == sent, f"the subscription has {len(events)} of {len(sent)} records"
-    assert changes == sent, f"the watch has {len(changes)} of {len(sent)} changes"
-    print(f"ok renewal by way of {address}: {len(sent)} records, {len(failures)} puts repeated")
+def check(cluster, broker):
+    prefix = f"{broker.node} ".encode()
+    client = felix.Client(broker.client, tenant_id="t1", token_provider=lambda: mint(cluster), ca_file=str(cluster.ca))
+    with (
+        client,
+        client.subscribe(*STREAM) as subscription,
+        client.watch_cache(*CACHE, felix.CacheWatchFilter.key(broker.node)) as watch,
+        ThreadPoolExecutor() as readers,
+    ):
+        events = readers.submit(collect, lambda: getattr(subscription.next_event(timeout=5), "payload", None), prefix)
+        changes = readers.submit(collect, lambda: getattr(watch.recv(timeout=5), "value", None), prefix)
+        sent = []
+        ends = time.monotonic() + RUN_S
+        while prefix + b"end" not in sent[-1:]:
+            sent.append(prefix + (b"%d" % len(sent) if time.monotonic() < ends else b"end"))
+            client.publish(*STREAM, sent[-1], at_least_once=True)
+            put(client, broker.node, sent[-1])
+            time.sleep(0.01)
+        assert events.result() == sent
+        assert changes.result() == sent
 
 
-def main() -> None:
-    with open(sys.argv[1]) as file:
-        cluster = json.loads(file.readline())
-    for node in cluster["nodes"]:
-        check(cluster, node["client"])
-
-
-if __name__ == "__main__":
-    main()
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_tokens_expire(cluster, nodes):
+    """Each broker has a client of its own. They run at once, because they mostly wait."""
+    cluster.up(nodes)
+    with ThreadPoolExecutor(nodes) as pool:
+        for checked in [pool.submit(check, cluster, broker) for broker in cluster.brokers]:
+            checked.result()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """A service that subscribes, watches and polls for each request, beside rolling restarts that wait for /caught-up.
 
 It uses the published Python client, and leaves closed subscriptions on a quiet stream until they pass the client's
@@ -7,16 +6,14 @@ other refusal lasts, no event is lost or repeated, and memory and connections ar
 would hide a leak, so after the first quarter the leader of the quiet stream is left running, and is the one judged.
 """
 
-import argparse
 import os
-import sys
 import threading
 import time
 from collections import Counter
 
 import felix
-from long_run import seconds_of
-from restartable import PATIENCE_S, ROOT, SCOPE, cluster_of, until, verdict
+import pytest
+from harness import PATIENCE_S, SCOPE, memory_mib, until
 
 MAX_CONNECTIONS = 60
 SHARDS = 6
@@ -56,7 +53,8 @@ class Reader:
 class Service:
     def __init__(self, cluster):
         self.cluster = cluster
-        self.client, self.second = cluster.connect(0), cluster.connect(1)
+        self.client = cluster.connect(0)
+        self.second = cluster.connect(1)
         self.requests = 0
         self.errors = Counter()
         self.failures = []
@@ -64,7 +62,9 @@ class Service:
         self.longest_outage_s = 0
         self.exchanges = 0
         self.quiet_end = 0
-        self.news, self.jobs, self.jobs_done = [], set(), set()
+        self.news = []
+        self.jobs = set()
+        self.jobs_done = set()
         watch = self.client.watch_cache(*SCOPE, "state", felix.CacheWatchFilter.key("news"))
         self.readers = [
             Reader("the subscription", self.client.subscribe(*SCOPE, "quiet").next_event),
@@ -141,7 +141,8 @@ class Service:
         self.exchanges += 1
 
     def expect(self, reader, payloads):
-        deadline, timeout = time.monotonic() + LONGEST_OUTAGE_S, 0.002
+        deadline = time.monotonic() + LONGEST_OUTAGE_S
+        timeout = 0.002
         while reader.error is None and not set(payloads) <= set(reader.seen) and time.monotonic() < deadline:
             reader.read(timeout)
             # A watch follows a moved shard only within one call, so the timeout has to grow until that fits.
@@ -182,7 +183,7 @@ class Operator(threading.Thread):
         self.began = time.monotonic()
         self.is_over = threading.Event()
         # The first leader of a shard gets it back after a restart.
-        self.preferred = cluster.leader("quiet")
+        self.preferred = cluster.leader("stream/t1/default/quiet/0")
         self.kept = None
         self.waits = []
         self.error = None
@@ -193,32 +194,28 @@ class Operator(threading.Thread):
                 if self.kept is None and time.monotonic() >= self.began + self.duration / 4:
                     self.kept = self.preferred
                 brokers = [broker for broker in self.cluster.brokers if broker is not self.kept]
-                self.waits.append(brokers[len(self.waits) % len(brokers)].restart()[1])
+                self.waits.append(brokers[len(self.waits) % len(brokers)].restart().start_s)
         except Exception as error:  # noqa: BLE001
             self.error = error
 
 
-def own_memory_mib():
-    with open("/proc/self/status") as status:
-        return int(status.read().split("RssAnon:")[1].split()[0]) / 1024
-
-
-def run_service(service, operator, args):
+def run_service(service, operator, duration, rate):
     """Returns the samples of the kept broker's metrics, each with the share of the run that had passed."""
-    samples, sampled_at, printed_at, due_at = [], 0, 0, 0
-    while (now := time.monotonic() - operator.began) < args.duration and operator.error is None:
+    samples = []
+    sampled_at = printed_at = due_at = 0
+    while (now := time.monotonic() - operator.began) < duration and operator.error is None:
         # Requests that an outage has held up are not made up for.
-        due_at = max(due_at + 1 / args.rate, now)
+        due_at = max(due_at + 1 / rate, now)
         time.sleep(due_at - now)
         service.serve_request()
-        if operator.kept and now >= sampled_at + args.duration / 400 + 0.2:
+        if operator.kept and now >= sampled_at + duration / 400 + 0.2:
             sampled_at = now
-            samples.append((now / args.duration, operator.kept.metrics()))
-        if now >= printed_at + args.duration / 30 + 2:
+            samples.append((now / duration, operator.kept.metrics()))
+        if now >= printed_at + duration / 30 + 2:
             printed_at = now
             line = f"{now:5.0f} s: {service.requests} requests, {service.errors.total()} errors"
             line += f", {len(service.failures)} failures, {len(operator.waits)} restarts"
-            line += f", service {own_memory_mib():.0f} MiB"
+            line += f", service {memory_mib(os.getpid(), 'RssAnon'):.0f} MiB"
             if samples:
                 last = samples[-1][1]
                 line += f"; {operator.kept.node}: {last['memory_mib']:.1f} MiB"
@@ -249,39 +246,34 @@ def judge_levels(samples):
     return failures
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("programs", nargs="?", default=ROOT / "target/release", help="the built programs")
-    parser.add_argument("--duration", type=seconds_of, default="1h", help="as 30s, 10m or 1h (the default)")
-    parser.add_argument("--rate", type=float, default=15, help="requests a second; a short run needs more")
-    parser.add_argument("--max-subscriptions", type=int, default=1400, help="a short run needs fewer")
-    args = parser.parse_args()
-    limits = f"--max-connections {MAX_CONNECTIONS} --max-subscriptions {args.max_subscriptions}"
+@pytest.mark.long
+def test_service_beside_rolling_restarts(cluster, sizes):
+    duration = sizes.get("duration", 20)
+    limits = {"max_connections": MAX_CONNECTIONS, "max_subscriptions": sizes.get("max_subscriptions", 200)}
     # At this rate of writes, the default memory for recent records would take hours to fill, and look like a leak.
-    with cluster_of(3, args.programs, f"{limits} --recent-bytes 1MiB") as cluster:
-        for name in "quiet", "jobs":
-            cluster.create("stream", name)
-        cluster.create("stream", "wide", SHARDS)
-        cluster.create("cache", "state")
-        service, operator = Service(cluster), Operator(cluster, args.duration)
-        operator.start()
-        samples = run_service(service, operator, args)
+    cluster.serve(3, recent_bytes="1MiB", **limits)
+    for name in "quiet", "jobs":
+        cluster.create("stream", name)
+    cluster.create("stream", "wide", SHARDS)
+    cluster.create("cache", "state")
+    service = Service(cluster)
+    operator = Operator(cluster, duration)
+    operator.start()
+    try:
+        samples = run_service(service, operator, duration, sizes.get("rate", 100))
+    finally:
         operator.is_over.set()
         operator.join()
-        if operator.error:
-            raise operator.error
-        service.finish()
-    cpu_s = sum(os.times()[:4])
+    if operator.error:
+        raise operator.error
+    service.finish()
     print(
-        f"{service.requests} requests in {args.duration} s, with {cpu_s:.0f} s of CPU for everything; "
+        f"{service.requests} requests in {duration} s; "
         f"{service.exchanges} exchanges, {len(service.jobs)} jobs, {len(service.news)} events for each open reader; "
         f"the longest outage of a step was {service.longest_outage_s:.1f} s\n"
         f"{len(operator.waits)} restarts, each caught up within {max(operator.waits, default=0):.1f} s"
     )
     for error, count in service.errors.most_common():
         print(f"  {count} errors in {error}")
-    return verdict(service.failures[:20] + judge_levels(samples))
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    failures = service.failures[:20] + judge_levels(samples)
+    assert not failures, "\n".join(failures)

@@ -1,108 +1,89 @@
-#!/usr/bin/env python3
-"""A wide stream and a consumer group with the published Python client, from every broker of a cluster.
+"""A wide stream and a consumer group with the published Python client, by way of every broker of a cluster.
 
-    tests/acceptance/sharded.py CLUSTER.json
-
-CLUSTER.json is the first line of `cluster up --shards N --json`. Every broker is talked to once: keyed
-publishes spread over the shards and come back complete and in the order of their keys from a subscription
-to all shards; a group on every shard is given every record once and is settled.
+Keyed publishes spread over the shards, and come back complete and in the order of their keys from a subscription to all
+shards. A group on every shard is given every record once and is settled.
 """
 
-import collections
-import json
-import sys
 import time
 import uuid
+from collections import defaultdict
 
 import felix
+import pytest
+from harness import PATIENCE_S, SCOPE
 
-STREAM = "sharded"
+STREAM = (*SCOPE, "sharded")
 KEYS = 24
 EACH = 8
-PATIENCE_S = 30
 
 
-def expect(condition, why):
-    if not condition:
-        raise SystemExit(f"FAIL {why}")
-
-
-def publish(client, scope, run):
-    """Records by shard cannot be known here; by key they can."""
+def publish(client, run):
     for number in range(EACH):
         for key in range(KEYS):
-            offset = client.publish(*scope, f"{run}:{key}:{number}".encode(), key=b"key-%d" % key)
-            expect(isinstance(offset, int), f"a keyed publish was answered {offset!r}")
+            offset = client.publish(*STREAM, f"{run}:{key}:{number}".encode(), key=b"key-%d" % key)
+            assert isinstance(offset, int)
 
 
-def take(payload, run, seen, shards, shard):
-    name, key, number = bytes(payload).decode().split(":")
-    if name != run:
-        return 0
-    seen[key].append(int(number))
-    shards[key].add(shard)
-    return 1
+class Received:
+    """The records of one run, by their keys."""
 
+    def __init__(self, run):
+        self.run = run
+        self.numbers = defaultdict(list)
+        self.shards = defaultdict(set)
+        self.deadline = time.monotonic() + PATIENCE_S
 
-def check(run, seen, shards, what):
-    expect(len(seen) == KEYS, f"{what}: {len(seen)} of {KEYS} keys")
-    for key, numbers in seen.items():
-        expect(numbers == list(range(EACH)), f"{what}: key {key} came as {numbers}")
-        expect(len(shards[key]) == 1, f"{what}: key {key} is on shards {shards[key]}")
-    used = {next(iter(s)) for s in shards.values()}
-    expect(len(used) > 1, f"{what}: every key went to shard {used}")
+    def add(self, payload, shard):
+        run, key, number = bytes(payload).decode().split(":")
+        if run == self.run:
+            self.numbers[key].append(int(number))
+            self.shards[key].add(shard)
+
+    def is_complete(self):
+        count = sum(map(len, self.numbers.values()))
+        assert time.monotonic() < self.deadline, f"only {count} records have come"
+        return count >= KEYS * EACH
+
+    def check(self):
+        assert len(self.numbers) == KEYS
+        for key, numbers in self.numbers.items():
+            assert numbers == list(range(EACH)), key
+            assert len(self.shards[key]) == 1, key
+        assert len(set.union(*self.shards.values())) > 1, "every key went to one shard"
 
 
 def subscribe(events, run):
-    seen, shards, count = collections.defaultdict(list), collections.defaultdict(set), 0
-    deadline = time.monotonic() + PATIENCE_S
-    while count < KEYS * EACH:
-        expect(time.monotonic() < deadline, f"the subscription brought {count} records")
-        item = events.next_event(timeout=1.0)
-        if isinstance(item, felix.ShardRecord):
-            count += take(item.event.payload, run, seen, shards, item.shard)
-        else:
-            expect(item is None, f"the subscription said {item!r}")
-    check(run, seen, shards, "subscription")
+    received = Received(run)
+    while not received.is_complete():
+        item = events.next_event(timeout=PATIENCE_S)
+        assert isinstance(item, felix.ShardRecord)
+        received.add(item.event.payload, item.shard)
+    received.check()
 
 
-def consume(client, scope, run, width):
-    group, seen, shards = f"g-{run}", collections.defaultdict(list), collections.defaultdict(set)
-    count, deadline = 0, time.monotonic() + PATIENCE_S
-    while count < KEYS * EACH:
-        expect(time.monotonic() < deadline, f"the group brought {count} records")
+def consume(client, run, width):
+    group = f"g-{run}"
+    received = Received(run)
+    while not received.is_complete():
         for shard in range(width):
-            for record in client.group_poll(*scope, shard, group, max_records=64, wait=0.1):
-                expect(record.attempts == 1, f"attempt {record.attempts} of a record that was acked")
-                count += take(record.payload, run, seen, shards, shard)
-                client.group_ack(*scope, shard, group, record.offset)
-    check(run, seen, shards, "group")
-    left = [client.group_poll(*scope, shard, group, wait=0.0) for shard in range(width)]
-    expect(not any(left), f"a settled group was handed {left}")
+            for record in client.group_poll(*STREAM, shard, group, max_records=64, wait=0.1):
+                assert record.attempts == 1
+                received.add(record.payload, shard)
+                client.group_ack(*STREAM, shard, group, record.offset)
+    received.check()
+    assert not any(client.group_poll(*STREAM, shard, group, wait=0.0) for shard in range(width))
 
 
-def main():
-    with open(sys.argv[1]) as file:
-        cluster = json.loads(file.readline())
-    scope = cluster["tenant"], cluster["namespace"], STREAM
-    for node in cluster["nodes"]:
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_subscription_and_group(cluster, nodes):
+    cluster.up(nodes, shards=6)
+    for broker in cluster.brokers:
         run = uuid.uuid4().hex
-        with felix.Client(
-            node["client"],
-            tenant_id=cluster["tenant"],
-            token=cluster["token"],
-            server_name="localhost",
-            ca_file=cluster["ca"],
-        ) as client:
-            width = client.stream_shards(*scope)
-            expect(width > 1, f"the stream has {width} shards")
-            with client.subscribe_sharded(*scope) as events:
-                expect(events.shards == width, f"a subscription to {events.shards} of {width} shards")
-                publish(client, scope, run)
+        with broker.connect() as client:
+            width = client.stream_shards(*STREAM)
+            assert width > 1
+            with client.subscribe_sharded(*STREAM) as events:
+                assert events.shards == width
+                publish(client, run)
                 subscribe(events, run)
-            consume(client, scope, run, width)
-        print(f"ok sharded stream and group by way of {node['node_id']}", flush=True)
-
-
-if __name__ == "__main__":
-    main()
+            consume(client, run, width)

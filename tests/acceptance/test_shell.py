@@ -1,150 +1,150 @@
-#!/usr/bin/env python3
-"""The commands of docs/shell.md: its examples, odd input, the published client, and a killed leader.
-
-tests/acceptance/shell.py DIRECTORY_OF_THE_PROGRAMS [LINES]
-"""
+"""The commands of docs/shell.md: its examples, odd input, the published client, and a killed leader."""
 
 import base64
 import json
 import os
 import pty
 import re
-import signal
-import sys
 import time
-from pathlib import Path
 
-from local import PATIENCE_S, ROOT, local, publish_keyed
+import pytest
+from harness import PATIENCE_S, ROOT, assert_same, memory_mib, publish_keyed
 
 EVENTS, SHARDED = "stream/t1/default/events", "stream/t1/default/sharded"
-LINES = int(sys.argv[2]) if sys.argv[2:] else 1_000_000
 LONGEST = 11 << 20
 
 
-def records(c, arguments):
-    return [json.loads(line) for line in c.run(f"felix-uring consume {arguments} --json").splitlines()]
+def start(cluster, fails_over=False):
+    cluster.up(3, "etcd", shards=6, fails_over=fails_over)
 
 
-def manual(c):
+shared = pytest.mark.shares_cluster(set_up=start)
+
+
+def empty_events(cluster):
+    cluster.run(f"felix-uring trim {EVENTS} --all --yes")
+
+
+def records(cluster, arguments):
+    return [json.loads(line) for line in cluster.run(f"felix-uring consume {arguments} --json").splitlines()]
+
+
+@pytest.mark.needs("jq")
+def test_examples(cluster):
+    start(cluster)
     examples = re.findall(r"^\$ (.*)\n((?:[^$`].*\n)*)", (ROOT / "docs/shell.md").read_text(), re.MULTILINE)
     assert len(examples) > 10
     for command, expected in examples:
-        printed = c.run(command).decode()
+        printed = cluster.run(command).decode()
         assert printed == expected, (command, printed)
 
 
-def odd_input(c):
+@shared
+def test_odd_input(cluster):
+    empty_events(cluster)
     odd = b"\xef\xbb\xbfa\r\n\n\x00\xff\x1b[2J\nlast"
-    c.run(f"felix-uring publish {EVENTS}", odd)
-    assert c.run(f"felix-uring consume {EVENTS}") == odd + b"\n"
+    cluster.run(f"felix-uring publish {EVENTS}", odd)
+    assert cluster.run(f"felix-uring consume {EVENTS}") == odd + b"\n"
     ours, theirs = pty.openpty()
-    assert c.start(f"felix-uring consume {EVENTS}", stdout=theirs).wait(PATIENCE_S) == 0
+    assert cluster.start(f"felix-uring consume {EVENTS}", stdout=theirs).wait(PATIENCE_S) == 0
     assert rb"\u0000\xff\u001b[2J" in os.read(ours, 1000)
-    c.run(f"cat > odd; felix-uring publish {EVENTS} --file odd", odd)
-    assert base64.b64decode(records(c, f"{EVENTS} --last 1")[0]["payload_base64"]) == odd
+    cluster.run(f"cat > odd; felix-uring publish {EVENTS} --file odd", odd)
+    assert base64.b64decode(records(cluster, f"{EVENTS} --last 1")[0]["payload_base64"]) == odd
     long = b"x" * LONGEST + b"\n"
-    report = c.run(f"felix-uring publish {EVENTS} --json", long + b"y" + long + b"z\n", 1, "line 2 is longer")
+    report = cluster.run(f"felix-uring publish {EVENTS} --json", long + b"y" + long + b"z\n", 1, "line 2 is longer")
     assert json.loads(report) == {"published": 1, "unknown": [], "not_published": [], "stopped_at": 2}
-    assert c.run(f"felix-uring consume {EVENTS} --last 1") == long
-    assert c.run(f"felix-uring consume {EVENTS} --follow 2> errors | head -c 1; cat errors") == odd[:1]
+    assert_same(cluster.run(f"felix-uring consume {EVENTS} --last 1"), long)
+    assert cluster.run(f"felix-uring consume {EVENTS} --follow 2> errors | head -c 1; cat errors") == odd[:1]
 
 
-def positions(c):
-    c.run(f"for it in a b c; do echo $it | felix-uring publish {EVENTS}; done")
-    when = records(c, EVENTS)[1]["time"]
-    assert c.run(f"felix-uring consume {EVENTS} --until {when}") == b"a\n"
-    c.run(f"felix-uring group seek {EVENTS} g --to {when} --yes")
-    assert c.run(f"felix-uring consume {EVENTS} --group g") == b"b\nc\n"
-    c.run(f"felix-uring trim {EVENTS} --all", status=2, says="add --yes")
-    c.run(f"felix-uring group seek {EVENTS} g --to earliest --yes")
-    c.run(f"felix-uring trim {EVENTS} --before {when} --yes")
-    assert c.run(f"felix-uring consume {EVENTS} --group g") == b"b\nc\n"
-    assert c.run(f"felix-uring consume {EVENTS} --from 0", status=1, says="has deleted") == b""
-    assert c.run(f"felix-uring consume {EVENTS} --from {when}") == b"b\nc\n"
-    assert c.run(f"felix-uring consume {EVENTS} --last 1") == b"c\n"
+@shared
+def test_positions(cluster):
+    empty_events(cluster)
+    cluster.run(f"for it in a b c; do echo $it | felix-uring publish {EVENTS}; done")
+    when = records(cluster, EVENTS)[1]["time"]
+    assert cluster.run(f"felix-uring consume {EVENTS} --until {when}") == b"a\n"
+    cluster.run(f"felix-uring group seek {EVENTS} g --to {when} --yes")
+    assert cluster.run(f"felix-uring consume {EVENTS} --group g") == b"b\nc\n"
+    cluster.run(f"felix-uring trim {EVENTS} --all", status=2, says="add --yes")
+    cluster.run(f"felix-uring group seek {EVENTS} g --to earliest --yes")
+    cluster.run(f"felix-uring trim {EVENTS} --before {when} --yes")
+    assert cluster.run(f"felix-uring consume {EVENTS} --group g") == b"b\nc\n"
+    assert cluster.run(f"felix-uring consume {EVENTS} --from 0", status=1, says="has deleted") == b""
+    assert cluster.run(f"felix-uring consume {EVENTS} --from {when}") == b"b\nc\n"
+    assert cluster.run(f"felix-uring consume {EVENTS} --last 1") == b"c\n"
     soon = time.strftime("%FT%TZ", time.gmtime(time.time() + 2))
-    assert c.run(f"felix-uring consume {EVENTS} --follow --until {soon}") == b"b\nc\n"
+    assert cluster.run(f"felix-uring consume {EVENTS} --follow --until {soon}") == b"b\nc\n"
 
 
-def many_shards(c):
+@shared
+def test_many_shards(cluster):
     wide = "stream/t1/default/wide"
-    c.run(f"felix-uring cluster create {wide} --shards 100 --routing jump_hash --yes --wait")
-    c.run(f"seq 2000 | {publish_keyed(wide)}")
+    cluster.run(f"felix-uring cluster create {wide} --shards 100 --routing jump_hash --yes --wait")
+    cluster.run(f"seq 2000 | {publish_keyed(wide)}")
     for flags in ("", "--group g"):
-        assert sorted(map(int, c.run(f"felix-uring consume {wide} {flags}").split())) == list(range(1, 2001))
-    c.run(f"felix-uring trim {wide} --shard 0 --all --yes")
-    c.run(f"felix-uring consume {wide} --follow > /dev/full", status=1, says="No space")
+        assert sorted(map(int, cluster.run(f"felix-uring consume {wide} {flags}").split())) == list(range(1, 2001))
+    cluster.run(f"felix-uring trim {wide} --shard 0 --all --yes")
+    cluster.run(f"felix-uring consume {wide} --follow > /dev/full", status=1, says="No space")
 
 
-def mistakes(c):
-    c.run(f"felix-uring group delete {EVENTS} g --yes")
-    c.run(f"felix-uring group describe {EVENTS} misspelt", status=1, says="has no group")
-    assert json.loads(c.run(f"felix-uring group list {EVENTS} --json")) == {"groups": []}
-    c.run(f"felix-uring consume {EVENTS}x", status=2, says="there is no")
-    c.run(f"felix-uring trim {SHARDED} --before 1 --yes", status=2, says="--shard")
-    c.run(f"felix-uring trim {EVENTS} --before 20260304 --yes", status=2, says="ends at offset")
-    c.run(f"felix-uring consume {EVENTS} --server-name other", status=4, says="--server-name")
-    c.run("felix-uring cache get cache/t1/default/primary greeting", status=1, says="has no key")
-    reader = f'felix-uring token --tenant t1 --key-file "{c.facts["signing_key"]}" --perm "stream.subscribe:*"'
-    c.run(f"felix-uring publish {EVENTS} --token $({reader})", b"a\nb\n", 4, "are not published: 1-2")
+@shared
+def test_mistakes(cluster):
+    empty_events(cluster)
+    cluster.run(f"felix-uring group seek {EVENTS} g --to latest --yes; felix-uring group delete {EVENTS} g --yes")
+    cluster.run(f"felix-uring group describe {EVENTS} misspelt", status=1, says="has no group")
+    assert json.loads(cluster.run(f"felix-uring group list {EVENTS} --json")) == {"groups": []}
+    cluster.run(f"felix-uring consume {EVENTS}x", status=2, says="there is no")
+    cluster.run(f"felix-uring trim {SHARDED} --before 1 --yes", status=2, says="--shard")
+    cluster.run(f"felix-uring trim {EVENTS} --before 20260304 --yes", status=2, says="ends at offset")
+    cluster.run(f"felix-uring consume {EVENTS} --server-name other", status=4, says="--server-name")
+    cluster.run("felix-uring cache get cache/t1/default/primary greeting", status=1, says="has no key")
+    reader = f'felix-uring token --tenant t1 --key-file "{cluster.signing_key}" --perm "stream.subscribe:*"'
+    cluster.run(f"felix-uring publish {EVENTS} --token $({reader})", b"a\nb\n", 4, "are not published: 1-2")
 
 
-def published_client(c):
+@shared
+def test_published_client(cluster):
+    empty_events(cluster)
     keys = [f"k{number}" for number in range(30)]
-    c.run(f"felix-uring publish {SHARDED} --key-delimiter ,", "".join(f"{key},shell\n" for key in keys).encode())
-    c.run(f"seq 1000 | felix-uring publish {EVENTS}")
-    with c.client() as client:
+    cluster.run(f"felix-uring publish {SHARDED} --key-delimiter ,", "".join(f"{key},shell\n" for key in keys).encode())
+    cluster.run(f"seq 1000 | felix-uring publish {EVENTS}")
+    with cluster.brokers[0].connect() as client:
         for key in keys:
             client.publish("t1", "default", "sharded", f"{key},python".encode(), key=key.encode())
         with client.subscribe("t1", "default", "events", start="earliest") as events:
             assert [int(events.next_event(timeout=PATIENCE_S).payload) for _ in range(1000)] == list(range(1, 1001))
-    shards = {it["payload"]: it["shard"] for it in records(c, SHARDED)}
+    shards = {it["payload"]: it["shard"] for it in records(cluster, SHARDED)}
     assert all(shards[f"{key},shell"] == shards[f"{key},python"] for key in keys) and len(set(shards.values())) > 3
 
 
-def peak_mib(process):
-    return int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text())[1]) >> 10
-
-
-def killed_leader(c):
-    lines = b"".join(b"%099d\n" % number for number in range(LINES))
-    leader = c.replaceable_leader(f"{EVENTS}/0")
-    follower = c.start(f"exec felix-uring consume {EVENTS} --follow")
-    publisher = c.start(f"exec felix-uring publish {EVENTS}")
+def test_killed_leader(cluster, sizes):
+    start(cluster, fails_over=True)
+    lines = b"".join(b"%099d\n" % number for number in range(sizes.get("lines", 1_000_000)))
+    leader = cluster.replaceable_leader(f"{EVENTS}/0")
+    follower = cluster.start(f"exec felix-uring consume {EVENTS} --follow")
+    publisher = cluster.start(f"exec felix-uring publish {EVENTS}")
     publisher.stdin.write(lines[: len(lines) // 2])
     seen = follower.stdout.read(100)
-    os.kill(leader["pid"], signal.SIGKILL)
-    c.facts["nodes"].remove(leader)
+    leader.kill()
     publisher.stdin.write(lines[len(lines) // 2 :])
     publisher.stdin.flush()
-    assert seen + follower.stdout.read(len(lines) - 100) == lines
-    peaks = peak_mib(publisher), peak_mib(follower)
+    assert_same(seen + follower.stdout.read(len(lines) - 100), lines)
+    peaks = [int(memory_mib(process.pid, "VmHWM")) for process in (publisher, follower)]
     print(publisher.communicate(timeout=PATIENCE_S)[0].decode().strip(), "MiB:", peaks)
     assert publisher.returncode == 0 and max(peaks) <= 64
     follower.terminate()
-    assert c.run(f"felix-uring consume {EVENTS}") == lines
+    assert_same(cluster.run(f"felix-uring consume {EVENTS}"), lines)
 
 
-def lost_cluster(c):
-    publisher = c.start(f"exec felix-uring publish {EVENTS} --timeout 5s --json")
-    follower = c.start(f"exec felix-uring consume {EVENTS} --follow")
+def test_lost_cluster(cluster):
+    start(cluster, fails_over=True)
+    publisher = cluster.start(f"exec felix-uring publish {EVENTS} --timeout 5s --json")
+    follower = cluster.start(f"exec felix-uring consume {EVENTS} --follow")
     os.write(publisher.stdin.fileno(), b"stored\n")
     assert follower.stdout.readline() == b"stored\n"
-    for node in c.facts["nodes"]:
-        os.kill(node["pid"], signal.SIGKILL)
+    for broker in cluster.brokers:
+        broker.kill()
     report = json.loads(publisher.communicate(b"a\nb\n", timeout=PATIENCE_S)[0])
     assert publisher.returncode == 3 and report["published"] <= 1, report
     assert (report["unknown"] + report["not_published"])[-1][1] == 3, report
     assert all(first > 1 for first, _ in report["not_published"]), report
-
-
-if __name__ == "__main__":
-    signal.signal(signal.SIGALRM, lambda *_: sys.exit("timed out"))
-    with local(sys.argv[1]) as cluster:
-        cluster.up("--nodes 3 --shards 6 --catalog etcd")
-        parts = manual, odd_input, positions, many_shards, mistakes, published_client, killed_leader, lost_cluster
-        for part in parts:
-            signal.alarm(2 * PATIENCE_S)
-            cluster.run(f"felix-uring trim {EVENTS} --all --yes")
-            part(cluster)
-            print("ok:", part.__name__, flush=True)

@@ -1,42 +1,38 @@
-#!/usr/bin/env python3
-"""Runs `consume --group` on streams with queue settings.
+"""Runs `consume --group` on streams with queue settings."""
 
-tests/acceptance/shell_queue.py DIRECTORY_OF_THE_PROGRAMS [PART...]
-"""
-
-import json
-import sys
-
-from local import PATIENCE_S, local, publish_keyed, until
+import pytest
+from harness import PATIENCE_S, publish_keyed, until
 
 ORDERED = "--group-order shard"
 
 
-def create(c, name, flags, count):
+def start(cluster):
+    cluster.up(1, "etcd")
+
+
+pytestmark = pytest.mark.shares_cluster(set_up=start)
+
+
+def create(cluster, name, flags, count):
     """Returns the stream, which holds the numbers from 1 to `count`."""
     stream = f"stream/t1/default/{name}"
-    c.run(f"felix-uring cluster create {stream} {flags} --yes --wait")
-    c.run(f"seq {count} | {publish_keyed(stream)}")
+    cluster.run(f"felix-uring cluster create {stream} {flags} --yes --wait")
+    cluster.run(f"seq {count} | {publish_keyed(stream)}")
     return stream
 
 
-def total(c, stream, column):
-    shards = json.loads(c.run(f"felix-uring group describe {stream} g --json"))["shards"]
-    return sum(shard[column] for shard in shards)
-
-
-def printing(c):
+def test_printing(cluster):
     """A member goes on after its own batch, and gives the rest of one back without a warning."""
-    stream = create(c, "printing", ORDERED, 3000)
+    stream = create(cluster, "printing", ORDERED, 3000)
     consume = f"felix-uring consume {stream} --group g"
-    printed = c.run(f"{consume} 2> errors | head -n 500; {consume} 2>> errors")
+    printed = cluster.run(f"{consume} 2> errors | head -n 500; {consume} 2>> errors")
     assert printed.split() == [b"%d" % number for number in range(1, 3001)]
-    assert not (errors := (c.work / "errors").read_text()), errors
+    assert not (errors := (cluster.work / "errors").read_text()), errors
 
 
-def several_members(c):
+def test_several_members(cluster):
     """No two jobs of a shard overlap, every tenth fails once, and no member leaves before all are done."""
-    stream = create(c, "members", f"--shards 3 {ORDERED} --group-retry-delays 50ms", 90)
+    stream = create(cluster, "members", f"--shards 3 {ORDERED} --group-retry-delays 50ms", 90)
     job = """
         mkdir running-$FELIX_RECORD_SHARD || touch overlap
         sleep 0.02
@@ -45,45 +41,35 @@ def several_members(c):
         echo $FELIX_RECORD_OFFSET >> done-$FELIX_RECORD_SHARD
     """
     command = f"felix-uring consume {stream} --group g --exec '{job}' || true; cat done-* | wc -l"
-    members = [c.start(command) for _ in range(4)]
+    members = [cluster.start(command) for _ in range(4)]
     done_at_exits = [int(member.communicate(timeout=PATIENCE_S)[0]) for member in members]
     assert done_at_exits == [90] * 4, done_at_exits
-    assert not (c.work / "overlap").exists()
+    assert not (cluster.work / "overlap").exists()
     for shard in range(3):
-        offsets = [int(line) for line in (c.work / f"done-{shard}").read_text().split()]
+        offsets = [int(line) for line in (cluster.work / f"done-{shard}").read_text().split()]
         assert offsets == sorted(set(offsets)), offsets
 
 
-def open_breaker(c):
+def test_open_breaker(cluster):
     """The circuit breaker tries no record behind a failed one."""
-    stream = create(c, "breaker", f"--shards 4 {ORDERED} --group-max-attempts 1000", 40)
-    job = "echo $FELIX_RECORD_SHARD $FELIX_RECORD_OFFSET >> tried; [ -e mended ]"
-    member = c.start(f"exec felix-uring consume {stream} --group g --follow --exec '{job}'")
+    stream = create(cluster, "breaker", f"--shards 4 {ORDERED} --group-max-attempts 1000", 40)
+    job = "echo $FELIX_RECORD_SHARD $FELIX_RECORD_OFFSET >> tried; [ -e fixed ]"
+    member = cluster.start(f"exec felix-uring consume {stream} --group g --follow --exec '{job}'")
     while b"slows down" not in (line := member.stderr.readline()):
         assert line, "the member has ended"
-    tried = c.work / "tried"
+    tried = cluster.work / "tried"
     until(lambda: len(set(tried.read_text().splitlines())) >= 4, "every shard is tried")
     assert sorted(set(tried.read_text().splitlines())) == [f"{shard} 0" for shard in range(4)]
-    (c.work / "mended").touch()
-    until(lambda: total(c, stream, "lag") == 0, "every job is done")
-    assert total(c, stream, "dead_letters") == 0
+    (cluster.work / "fixed").touch()
+    until(lambda: cluster.group_total(stream, "g", "lag") == 0, "every job is done")
+    assert cluster.group_total(stream, "g", "dead_letters") == 0
 
 
-def delays(c):
+def test_delays(cluster):
     """A member uses the delays that the stream has got since it started, and does not wait for a dead letter."""
-    stream = create(c, "delays", "--group-max-attempts 3", 1)
+    stream = create(cluster, "delays", "--group-max-attempts 3", 1)
     change = f"felix-uring cluster set {stream} --group-retry-delays 0s,3s,1h --yes --wait >&2"
     job = f"[ $FELIX_RECORD_ATTEMPT != 1 ] || {change}; date +%s.%N; false"
-    times = c.run(f"felix-uring consume {stream} --group g --exec '{job}'", status=1).split()
+    times = cluster.run(f"felix-uring consume {stream} --group g --exec '{job}'", status=1).split()
     # The default delay would be 1 s.
     assert len(times) == 3 and float(times[2]) - float(times[1]) >= 3, times
-
-
-PARTS = {part.__name__: part for part in (printing, several_members, open_breaker, delays)}
-
-if __name__ == "__main__":
-    with local(sys.argv[1]) as cluster:
-        cluster.up("--catalog etcd")
-        for name in sys.argv[2:] or PARTS:
-            PARTS[name](cluster)
-            print("ok:", name, flush=True)

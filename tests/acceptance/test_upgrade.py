@@ -1,26 +1,19 @@
-#!/usr/bin/env python3
-"""Rolls a cluster of three brokers from one release to another and back, with each kind of catalog.
+"""Rolls a cluster of three brokers from the last release to this build and back, with each kind of catalog.
 
 Meanwhile clients publish, put, count and work through a queue. After each roll, everything that was acknowledged must
-be there. It needs the published Python client, and etcd on the PATH.
+be there.
 """
 
-import argparse
 import itertools
 import json
 import sys
-import tempfile
 import threading
 import time
-import traceback
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import felix
-
-sys.dont_write_bytecode = True
-from restartable import INTERNAL_PORT, PATIENCE_S, SCOPE, Broker, Cluster, until
+import pytest
+from harness import PATIENCE_S, SCOPE, flags_of, patiently, table, until
 
 BROKERS = SHARDS = 3
 EVENTS, JOBS, CACHE = ((*SCOPE, name) for name in ("events", "jobs", "values"))
@@ -30,53 +23,32 @@ KEYS = 12
 # Each client must get this many answers between two restarts.
 STEPS = 3 * KEYS
 PAUSE_S = 0.03
-QUEUE = {"keep_for": [GROUP], "group_order": "shard", "group_visibility_timeout": "5s", "group_max_attempts": 100}
+QUEUE = {
+    "keep_for": [GROUP],
+    "group_order": "shard",
+    "group_visibility_timeout": "5s",
+    "group_max_attempts": 100,
+    "retention_age": "1s",
+}
 
 
-class OnEtcd(Cluster):
-    def declare(self):
-        self.up(BROKERS)
-        self.create("stream", EVENTS[2], SHARDS)
-        self.create("stream", JOBS[2], SHARDS)
-        self.create("cache", CACHE[2], SHARDS)
-        values = {key: value[0] if isinstance(value, list) else value for key, value in QUEUE.items()}
-        flags = [f"--{key.replace('_', '-')}={value}" for key, value in values.items()]
-        self.manage("set", f"stream/{'/'.join(JOBS)}", "--retention-age=1s", *flags)
-
-    def prepare_restart(self, broker):
-        self.manage("drain", broker.node)
+def start_on_etcd(cluster):
+    cluster.serve(BROKERS, fails_over=True, retention_grace_s=0)
+    cluster.create("stream", EVENTS[2], SHARDS)
+    cluster.create("stream", JOBS[2], SHARDS)
+    cluster.create("cache", CACHE[2], SHARDS)
+    cluster.manage("set", f"stream/{'/'.join(JOBS)}", *flags_of(QUEUE | {"keep_for": GROUP}))
 
 
-class WithFile(Cluster):
+def start_with_file(cluster):
     """The file names no consistency, so each release applies its own default."""
-
-    def declare(self):
-        self.env["FELIX_CATALOG"] = "catalog.toml"
-        self.brokers = [Broker(self, number) for number in range(1, BROKERS + 1)]
-        self.run("certs", "--dir", "pki", "--signing-key", "k1", *(f"--node={broker.node}" for broker in self.brokers))
-        self.token = self.run("token", "--tenant", "t1", "--key-file", "pki/k1.pem", "--ttl", "7d").strip()
-        tables = [
-            ("node", {"id": broker.node, "client": broker.client, "internal": f"{broker.ip}:{INTERNAL_PORT}"})
-            for broker in self.brokers
-        ]
-        tables.append(("tenant", {"id": "t1", "jwks_file": "pki/k1.jwks.json"}))
-        queue = QUEUE | {"retention_age": "1s"}
-        for kind, (tenant, namespace, name), keys in (
-            ("stream", EVENTS, {}),
-            ("stream", JOBS, queue),
-            ("cache", CACHE, {}),
-        ):
-            shape = {"shards": SHARDS, "replicas": BROKERS}
-            tables.append((kind, {"tenant": tenant, "namespace": namespace, "name": name} | shape | keys))
-        lines = ["generation = 1"]
-        for title, keys in tables:
-            lines += [f"[[{title}]]", *(f"{key} = {json.dumps(value)}" for key, value in keys.items())]
-        (self.work / "catalog.toml").write_text("\n".join(lines) + "\n")
-        for broker in self.brokers:
-            broker.start()
-
-    def prepare_restart(self, broker):
-        """The broker's shards wait until it is back."""
+    shape = {"shards": SHARDS, "replicas": BROKERS}
+    tables = [
+        table("stream", EVENTS[2], **shape),
+        table("stream", JOBS[2], **shape, **QUEUE),
+        table("cache", CACHE[2], **shape),
+    ]
+    cluster.serve(BROKERS, "file", tables=tables, retention_grace_s=0)
 
 
 class Client(threading.Thread):
@@ -134,10 +106,8 @@ class Publisher(Client):
 
     def check(self, _):
         acknowledged = dict(self.offsets)
-        settings = self.cluster.settings()
-        access = "--server-name=localhost", f"--ca={settings['ca_file']}", f"--token={settings['token']}"
         name = f"stream/{'/'.join(self.stream)}"
-        lines = self.cluster.run("consume", name, "--json", f"--addr={settings['addrs'][0]}", *access).splitlines()
+        lines = self.cluster.command("consume", name, "--json", f"--addr={self.cluster.brokers[0].client}").splitlines()
         stored = {(int(record["payload"]), record["offset"]) for record in map(json.loads, lines)}
         lost = acknowledged.items() - stored
         assert not lost, f"these records are not at their acknowledged offsets: {sorted(lost)}"
@@ -152,7 +122,8 @@ class Putter(Client):
         self.last_acknowledged = None
 
     def step(self, client, number):
-        key, value = f"key-{number // 2}", b"%d" % number
+        key = f"key-{number // 2}"
+        value = b"%d" % number
         self.possible.setdefault(key, {None}).add(value)
         client.cache_put(*CACHE, key, value)
         # An earlier put whose outcome is unknown may still arrive.
@@ -211,91 +182,47 @@ class Worker(Client):
         self.wait_until(lambda: all(offset in self.done.get(job, ()) for job, offset in jobs), "every job is done")
 
 
-def patiently(call, *arguments):
-    deadline = time.monotonic() + PATIENCE_S
-    while True:
-        try:
-            return call(*arguments)
-        except felix.FelixError:
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.1)
-
-
 def wait_until_settled(cluster, clients):
     admins = [broker.admin for broker in cluster.brokers]
-    cluster.run("status", *admins, "--check", "--wait", "--allow-lag-after=5s", f"--timeout={PATIENCE_S}s")
+    cluster.command("status", *admins, "--check", "--wait", "--allow-lag-after=5s", f"--timeout={PATIENCE_S}s")
     for client in clients:
         client.wait_for_progress()
 
 
-def roll(cluster, clients, programs):
+def roll(cluster, catalog, clients, programs):
     """Follows the steps with which docs/upgrading.md begins."""
-    cluster.program = Path(programs).resolve() / "felix-uring"
+    cluster.program = programs / "felix-uring"
     for broker in cluster.brokers:
-        cluster.prepare_restart(broker)
+        # With a file, the broker's shards wait until it is back.
+        if catalog == "etcd":
+            cluster.manage("drain", broker.node)
         broker.restart()
         wait_until_settled(cluster, clients)
-        print(f"{time.strftime('%T')} {type(cluster).__name__}: {broker.node} runs {cluster.program}", flush=True)
+        print(f"{time.strftime('%T')} {broker.node} runs {cluster.program}")
     with patiently(cluster.connect) as connection:
         for client in clients:
             client.check(connection)
 
 
-def there_and_back(cluster, options):
-    cluster.declare()
+@pytest.mark.parametrize("catalog", ["etcd", "file"])
+def test_there_and_back(cluster, catalog, released, programs):
+    cluster.program = released / "felix-uring"
+    if catalog == "etcd":
+        start_on_etcd(cluster)
+    else:
+        start_with_file(cluster)
     submitter = Submitter(cluster, JOBS)
     clients = [Publisher(cluster, EVENTS), Putter(cluster), Adder(cluster), submitter, Worker(cluster, submitter)]
     try:
         for client in clients:
             client.start()
         wait_until_settled(cluster, clients)
-        roll(cluster, clients, options.new)
-        roll(cluster, clients, options.old)
+        roll(cluster, catalog, clients, programs)
+        roll(cluster, catalog, clients, released)
     finally:
         for client in clients:
             client.is_ending = True
     for client in clients:
         client.join(PATIENCE_S)
-    pki = "pki/broker-1"
-    identity = f"--internal-tls-cert={pki}/peer-cert.pem", f"--internal-tls-key={pki}/peer-key.pem"
-    cluster.run("cluster", "verify", "--node-id=broker-1", "--internal-tls-ca=pki/ca.pem", *identity)
-    return ", ".join(f"{type(client).__name__} {client.steps}" for client in clients)
-
-
-CATALOGS = {"etcd": OnEtcd, "file": WithFile}
-
-
-def scene(catalog, options):
-    began = time.monotonic()
-    # Not /tmp, which may be in memory.
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as work:
-        cluster = CATALOGS[catalog](options.old, work, "--retention-grace-s 0")
-        try:
-            steps = there_and_back(cluster, options)
-        except Exception:  # noqa: BLE001
-            for log in sorted(cluster.work.glob("broker-*.log")):
-                lines = [line for line in log.read_text().splitlines() if "retention has deleted" not in line]
-                print(f"{catalog}, {log.name}:", *lines[-15:], sep="\n  ", file=sys.stderr)
-            print(f"FAILED: {catalog}\n{traceback.format_exc()}", file=sys.stderr)
-            return False
-        finally:
-            for child in cluster.children:
-                child.kill()
-                child.wait()
-    print(f"ok: {catalog} in {time.monotonic() - began:.0f} s; acknowledged steps: {steps}", flush=True)
-    return True
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("old", help="the directory of the earlier release's felix-uring")
-    parser.add_argument("new", help="the directory of this build's felix-uring")
-    parser.add_argument("--catalog", choices=CATALOGS, action="append")
-    options = parser.parse_args()
-    with ThreadPoolExecutor() as pool:
-        return not all(list(pool.map(lambda catalog: scene(catalog, options), options.catalog or CATALOGS)))
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    cluster.command("cluster", "verify", *cluster.brokers[0].peer_flags())
+    print("acknowledged steps:", ", ".join(f"{type(client).__name__} {client.steps}" for client in clients))

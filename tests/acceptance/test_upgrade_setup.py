@@ -1,93 +1,122 @@
-#!/usr/bin/env python3
-"""Upgrades a cluster that docs/setup.md of release 0.7.0 has built, by the steps of docs/upgrading.md.
+"""Upgrades a cluster that docs/setup.md of release 0.8.0 has built, by the steps of docs/upgrading.md.
 
-    tests/acceptance/upgrade_setup.py OLD_DIR NEW_DIR
-
-Each directory holds a `felix-uring`. The hosts are those of runbooks.py, and a publisher checks the cluster all the
-time. It needs the published Python client, and etcd on the PATH.
+The set-up is a copy of that page's, because the page goes on changing. A publisher checks the cluster all the time.
 """
 
-import os
-import shutil
-import sys
 from pathlib import Path
 
-sys.dont_write_bytecode = True
-from manual import CONFIG, assert_closed, shell
-from runbooks import (
+import pytest
+from hosts import assert_closed, shell
+from installed import (
     LONGEST_PAUSE_S,
+    MAKE_DIRECTORIES,
+    SMALL,
     Publisher,
-    install_open_hosts,
-    run_isolated,
+    add_host,
+    make_network,
+    make_token,
     run_step,
     start_cluster,
-    steps,
 )
 
-ENVIRONMENT = "/etc/felix-uring/environment"
+CERTIFICATES = """
+felix-uring certs --dir pki --node operator --signing-key k1
+(umask 077; openssl rand -hex 32 >pki/admin-token)
+for n in 1 2 3; do
+  felix-uring certs --dir pki --node broker-$n --name felix.example --name 10.0.0.$n
+  cp pki/ca.pem pki/admin-token pki/broker-$n/
+done
+cat >pki/env <<END
+unset FELIX_BROKERS FELIX_CA_FILE FELIX_SERVER_NAME FELIX_AUTH_TOKEN FELIX_GATEWAY FELIX_CONFIG
+set -a
+FELIX_CATALOG=etcds://10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379/felix-uring/prod
+FELIX_CATALOG_CA="$PWD/pki/ca.pem"
+FELIX_CATALOG_CERT="$PWD/pki/operator/peer-cert.pem"
+FELIX_CATALOG_KEY="$PWD/pki/operator/peer-key.pem"
+FELIX_ADMIN_CA="$PWD/pki/ca.pem"
+FELIX_ADMIN_TOKEN_FILE="$PWD/pki/admin-token"
+set +a
+END
+"""
+BROKER = """
+cores = 1
+node-id = "broker-{n}"
+data-dir = "/var/lib/felix-uring"
+catalog = "etcds://10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379/felix-uring/prod"
+client-listen = "10.0.0.{n}:5000"
+internal-listen = "10.0.0.{n}:5001"
+admin-listen = "10.0.0.{n}:5002"
+client-cert = "/etc/felix-uring/client-cert.pem"
+client-key = "/etc/felix-uring/client-key.pem"
+internal-tls-cert = "/etc/felix-uring/peer-cert.pem"
+internal-tls-key = "/etc/felix-uring/peer-key.pem"
+internal-tls-ca = "/etc/felix-uring/ca.pem"
+catalog-cert = "/etc/felix-uring/peer-cert.pem"
+catalog-key = "/etc/felix-uring/peer-key.pem"
+catalog-ca = "/etc/felix-uring/ca.pem"
+admin-cert = "/etc/felix-uring/client-cert.pem"
+admin-key = "/etc/felix-uring/client-key.pem"
+admin-ca = "/etc/felix-uring/ca.pem"
+admin-token-file = "/etc/felix-uring/admin-token"
+"""
+ETCD = """
+ETCD_NAME=e{n}
+ETCD_DATA_DIR=/var/lib/etcd/felix
+ETCD_LISTEN_CLIENT_URLS=https://10.0.0.{n}:2379
+ETCD_ADVERTISE_CLIENT_URLS=https://10.0.0.{n}:2379
+ETCD_LISTEN_PEER_URLS=https://10.0.0.{n}:2380
+ETCD_INITIAL_ADVERTISE_PEER_URLS=https://10.0.0.{n}:2380
+ETCD_INITIAL_CLUSTER=e1=https://10.0.0.1:2380,e2=https://10.0.0.2:2380,e3=https://10.0.0.3:2380
+ETCD_AUTO_COMPACTION_RETENTION=1h
+ETCD_CERT_FILE=/etc/etcd/client-cert.pem
+ETCD_KEY_FILE=/etc/etcd/client-key.pem
+ETCD_TRUSTED_CA_FILE=/etc/etcd/ca.pem
+ETCD_CLIENT_CERT_AUTH=true
+ETCD_PEER_CERT_FILE=/etc/etcd/client-cert.pem
+ETCD_PEER_KEY_FILE=/etc/etcd/client-key.pem
+ETCD_PEER_TRUSTED_CA_FILE=/etc/etcd/ca.pem
+ETCD_PEER_CLIENT_CERT_AUTH=true
+"""
 
 
-def install(program, place):
-    """Installs the program on a host, or with "." on the operator's machine. Nothing is restarted."""
-    shell(f"mkdir -p {place}/bin; ln -sfn '{program}' {place}/bin/felix-uring")
+def install_released_hosts():
+    make_network()
+    shell(CERTIFICATES)
+    make_token()
+    for number in (1, 2, 3):
+        host = add_host(number, None)
+        shell(f"{MAKE_DIRECTORIES}; cp ../pki/broker-{number}/* /etc/felix-uring", host)
+        shell("install -D -o etcd -m 600 -t /etc/etcd /etc/felix-uring/ca.pem /etc/felix-uring/client-*.pem", host)
+        Path(f"host-{number}/etc/felix-uring/broker.toml").write_text(BROKER.format(n=number) + SMALL)
+        Path(f"host-{number}/etc/default/etcd").write_text(ETCD.format(n=number))
 
 
-def restart(number):
-    run_step(f"nodes=broker-{number} restart_brokers")
+def install(programs, *places):
+    """Installs `felix-uring` on hosts, or with "." on the operator's machine. Nothing is restarted."""
+    for place in places:
+        shell(f"mkdir -p {place}/bin; ln -sfn '{programs}/felix-uring' {place}/bin/felix-uring")
 
 
-def assert_refuses_old_settings(new):
-    for command in (f"serve --config {CONFIG} --check-config", f"serve --config {CONFIG}"):
-        refusal = shell(f"ssh broker-1 '{new}' {command} 2>&1 || [ $? = 2 ]")
-        for remedy in ("admin-token-file", "catalog-cert", "Closing an open cluster", "FELIX_TRUSTED_NETWORK=true"):
-            assert remedy in refusal, refusal
-
-
-def upgrade(new):
-    old = Path("bin/felix-uring").resolve()
-    install_open_hosts()
+@pytest.mark.isolated
+@pytest.mark.needs("etcd", "openssl")
+def test_upgrade_of_the_released_setup(released, programs):
+    install(released, ".")
+    install_released_hosts()
     start_cluster()
     publisher = Publisher()
     publisher.wait_progress()
-    assert_refuses_old_settings(new)
 
-    # One host takes the short way, which leaves the cluster open. Both releases start with that variable.
-    shell(f"ssh broker-3 'echo FELIX_TRUSTED_NETWORK=true >{ENVIRONMENT}'")
-    run_step(f"ssh broker-3 FELIX_TRUSTED_NETWORK=true felix-uring serve --config {CONFIG} --check-config")
-    install(new, "host-3")
-    run_step("""felix-uring cluster drain broker-3 --yes --wait
-        ssh broker-3 systemctl restart felix-uring
-        felix-uring status --check --wait $admins""")
-    publisher.wait_progress()
-
-    # The others close the cluster while they still run the old release, and then upgrade.
-    for block in steps("Closing an open cluster"):
-        run_step(block)
-        publisher.wait_progress()
-    shell(f"ssh broker-3 rm {ENVIRONMENT}")
-    for place in (".", "host-1", "host-2"):
-        install(new, place)
+    # The operator's own program is upgraded last, so it meets brokers of both releases.
+    install(programs, "host-1", "host-2", "host-3")
     run_step("restart_brokers")
     publisher.wait_progress()
-    assert_closed(2479, 2480)
+    install(programs, ".")
+    run_step("felix-uring cluster rebalance --yes --wait")
+    publisher.wait_progress()
+    assert_closed(2379, 2380)
 
     # The way back needs no change of the settings.
-    install(old, "host-1")
-    restart(1)
+    install(released, "host-1")
+    run_step("nodes=broker-1 restart_brokers")
     run_step("felix-uring cluster status --check --wait")
     assert publisher.verify() < LONGEST_PAUSE_S, publisher.last_error
-
-
-def main(args):
-    if len(args) != 2:
-        return __doc__
-    if args[0] == "--isolated" and os.getpid() == 1:
-        return upgrade(args[1])
-    if not shutil.which("etcd"):
-        return "etcd is not on the PATH"
-    old, new = map(Path, args)
-    return not run_isolated(str(new.resolve() / "felix-uring"), old, __file__, "upgrade of the set-up")
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

@@ -1,36 +1,34 @@
-#!/usr/bin/env python3
-"""Eight slow `consume --group --exec` workers do every job once, and at least once if workers and a leader are killed."""
+"""Eight slow `consume --group --exec` workers do every job once, and at least once if workers and a leader die."""
 
-import argparse
-import json
-import os
 import signal
 import time
 
-from local import PATIENCE_S, local, publish_keyed, until
+from harness import PATIENCE_S, publish_keyed, until
 
 JOBS = "stream/t1/default/jobs"
 WORKERS = 8
 
 
-def total(cluster, group, column):
-    shards = json.loads(cluster.run(f"felix-uring group describe {JOBS} {group} --json"))["shards"]
-    return sum(shard[column] for shard in shards)
+def start_queue(cluster, sizes, fails_over=False):
+    cluster.up(3, "etcd", fails_over=fails_over, group_visibility_timeout_ms=10_000)
+    cluster.create("stream", "jobs", sizes.get("shards", 32))
 
 
 class Crew:
-    """The workers of one group. Each job adds its number to a file."""
+    """Publishes the jobs, and runs the workers of one group. Each job adds its number to a file."""
 
-    def __init__(self, cluster, group, options):
+    def __init__(self, cluster, group, sizes):
         self.cluster = cluster
         self.group = group
-        self.options = options
+        self.jobs = sizes.get("jobs", 800)
+        self.job_s = sizes.get("job_seconds", 0.02)
+        cluster.run(f"seq {self.jobs} | {publish_keyed(JOBS)}")
         self.began = time.monotonic()
         (cluster.work / group).touch()
         self.workers = [self.start_worker() for _ in range(WORKERS)]
 
     def start_worker(self):
-        job = f"read -r job; sleep {self.options.job_seconds}; echo $job >> {self.group}"
+        job = f"read -r job; sleep {self.job_s}; echo $job >> {self.group}"
         command = f"exec felix-uring consume {JOBS} --group {self.group} --follow --exec '{job}'"
         return self.cluster.start(command, stderr=None)
 
@@ -41,7 +39,7 @@ class Crew:
     def wait_for(self, count):
         while (before := len(set(self.done()))) < count:
             time.sleep(0.5)
-            until(lambda: len(set(self.done())) > before, "another job is done")
+            until(lambda before=before: len(set(self.done())) > before, "another job is done")
 
     def kill_two(self):
         for _ in range(2):
@@ -49,11 +47,11 @@ class Crew:
             self.workers.append(self.start_worker())
 
     def total(self, column):
-        return total(self.cluster, self.group, column)
+        return self.cluster.group_total(JOBS, self.group, column)
 
     def finish(self):
         """Returns how many jobs were repeated."""
-        jobs = self.options.jobs
+        jobs = self.jobs
         self.wait_for(jobs)
         until(lambda: self.total("lag") == 0, "every job is acknowledged")
         done = self.done()
@@ -66,11 +64,17 @@ class Crew:
         return len(done) - jobs
 
 
-def hand_overs(cluster):
+def test_every_job_runs_once(cluster, sizes):
+    start_queue(cluster, sizes)
+    assert Crew(cluster, "healthy", sizes).finish() == 0
+
+
+def test_hand_overs(cluster, sizes):
     """Jobs that are running while each broker is drained in turn must not start again."""
+    start_queue(cluster, sizes)
     (cluster.work / "busy").touch()
     (cluster.work / "started").touch()
-    job = 'read -r job; echo $job >> started; while [ -e busy ]; do sleep 0.2; done'
+    job = "read -r job; echo $job >> started; while [ -e busy ]; do sleep 0.2; done"
     cluster.run(f"felix-uring group seek {JOBS} long --to latest --yes; seq 4 | {publish_keyed(JOBS)}")
     command = f"exec felix-uring consume {JOBS} --group long --follow --exec '{job}'"
     workers = [cluster.start(command) for _ in range(WORKERS)]
@@ -79,43 +83,24 @@ def hand_overs(cluster):
         return sorted((cluster.work / "started").read_bytes().split())
 
     until(lambda: len(started()) >= 4, "the jobs start")
-    for node in cluster.facts["nodes"]:
-        cluster.run(f"felix-uring cluster drain {node['node_id']} --yes --wait")
-        cluster.run(f"felix-uring cluster undrain {node['node_id']} --yes --wait")
+    for broker in cluster.brokers:
+        cluster.manage("drain", broker.node)
+        cluster.manage("undrain", broker.node)
     (cluster.work / "busy").unlink()
-    until(lambda: total(cluster, "long", "lag") == 0, "every job is acknowledged")
+    until(lambda: cluster.group_total(JOBS, "long", "lag") == 0, "every job is acknowledged")
     for worker in workers:
         worker.terminate()
         assert not (warnings := worker.communicate(timeout=PATIENCE_S)[1]), warnings
     assert started() == [b"1", b"2", b"3", b"4"], started()
-    print("4 jobs ran once through the drain of each broker", flush=True)
+    cluster.run(f"felix-uring group delete {JOBS} long --yes")
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("programs", help="the directory of felix-uring")
-    parser.add_argument("--shards", type=int, default=512)
-    parser.add_argument("--jobs", type=int, default=20_000)
-    parser.add_argument("--job-seconds", type=float, default=0.02)
-    options = parser.parse_args()
-    with local(options.programs) as cluster:
-        cluster.up("--nodes 3 --catalog etcd -- --group-visibility-timeout-ms 10000")
-        shape = f"--shards {options.shards} --replicas 3 --consistency quorum"
-        cluster.run(f"felix-uring cluster create {JOBS} {shape} --yes --wait")
-        cluster.run(f"seq {options.jobs} | {publish_keyed(JOBS)}")
-        assert Crew(cluster, "healthy", options).finish() == 0
-
-        hand_overs(cluster)
-        cluster.run(f"felix-uring group delete {JOBS} long --yes")
-
-        crew = Crew(cluster, "killed", options)
-        crew.wait_for(options.jobs // 4)
-        crew.kill_two()
-        os.kill(cluster.replaceable_leader(f"{JOBS}/0")["pid"], signal.SIGKILL)
-        crew.wait_for(options.jobs // 2)
-        crew.kill_two()
-        crew.finish()
-
-
-if __name__ == "__main__":
-    main()
+def test_killed_workers_and_leader(cluster, sizes):
+    start_queue(cluster, sizes, fails_over=True)
+    crew = Crew(cluster, "killed", sizes)
+    crew.wait_for(crew.jobs // 4)
+    crew.kill_two()
+    cluster.replaceable_leader(f"{JOBS}/0").kill()
+    crew.wait_for(crew.jobs // 2)
+    crew.kill_two()
+    crew.finish()

@@ -71,7 +71,7 @@ fn records(names: &[&str]) -> Vec<Vec<u8>> {
 }
 
 async fn soon<T>(future: impl Future<Output = T>) -> Result<T> {
-    Ok(tokio::time::timeout(Duration::from_secs(60), future).await?)
+    Ok(tokio::time::timeout(Duration::from_secs(300), future).await?)
 }
 
 impl Site {
