@@ -7,7 +7,6 @@ import time
 import uuid
 from collections import namedtuple
 
-import jwt
 from harness import PATIENCE_S, memory_mib, parse_metrics
 
 STREAMS, CACHES = "/v1/stream/t1/default", "/v1/cache/t1/default"
@@ -30,7 +29,7 @@ def token_of(cluster, subject=None, permissions=EVERYTHING, lasts_s=3600):
     now = int(time.time())
     claims = {"iss": "felix-auth", "aud": "felix-broker", "tid": "t1", "iat": now - 120, "exp": now + lasts_s}
     claims |= {"sub": subject or str(uuid.uuid4()), "perms": permissions}
-    return jwt.encode(claims, cluster.signing_key.read_text(), "EdDSA", {"kid": "k1"})
+    return cluster.sign(claims, kid="k1")
 
 
 class Gateway:

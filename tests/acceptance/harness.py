@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple, TypeVar
 
 import felix
+import jwt
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -220,7 +221,7 @@ class Broker:
         metrics["memory_mib"] = memory_mib(self.pid, "RssAnon")
         return metrics
 
-    def connect(self, **changes: object) -> felix.Client:
+    def connect(self, **changes: Any) -> felix.Client:
         """A published client that is given only this broker's address."""
         return felix.Client(**self.cluster.client_settings() | {"addrs": self.client} | changes)
 
@@ -380,7 +381,10 @@ class Cluster:
         self.ca = Path(self.facts["ca"])
         self.signing_key = Path(self.facts["signing_key"])
         variables = self.run(f'. "{self.facts["env"]}"; env -0').decode().split("\0")
-        self.env.update(variable.split("=", 1) for variable in variables if variable.startswith("FELIX_"))
+        for variable in variables:
+            name, _, value = variable.partition("=")
+            if name.startswith("FELIX_"):
+                self.env[name] = value
 
     def serve(self, nodes: int, catalog: str = "etcd", *, tables: Iterable[Table] = (), **options: Any) -> None:
         """Starts brokers with the tenant t1. A catalog file also gets `tables`. For `options` see `prepare`."""
@@ -545,6 +549,10 @@ class Cluster:
 
     def connect(self, entry: int = 0) -> felix.Client:
         return felix.Client(**self.client_settings(entry))
+
+    def sign(self, claims: dict[str, Any], **headers: str) -> str:
+        """A token with exactly these claims, signed with the key of the tenant t1."""
+        return jwt.encode(claims, jwt.Key.load(self.signing_key.read_bytes(), "EdDSA"), "EdDSA", headers)
 
     def client_variables(self) -> dict[str, str]:
         """What the shell commands need to reach the brokers."""

@@ -4,7 +4,6 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import felix
-import jwt
 import pytest
 from harness import PATIENCE_S, SCOPE
 
@@ -20,7 +19,7 @@ def mint(cluster):
     now = int(time.time())
     claims = {"iss": "felix-auth", "aud": "felix-broker", "tid": "t1", "sub": "renewal"}
     claims |= {"iat": now - 2 * LEEWAY_S, "exp": now - LEEWAY_S + LIFE_S, "perms": [f"{it}:*" for it in ACTIONS]}
-    return jwt.encode(claims, cluster.signing_key.read_text(), "EdDSA")
+    return cluster.sign(claims)
 
 
 def collect(receive, prefix):

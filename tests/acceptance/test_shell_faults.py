@@ -9,7 +9,6 @@ import tempfile
 import time
 from pathlib import Path
 
-import jwt
 import pytest
 from harness import (
     PATIENCE_S,
@@ -381,7 +380,7 @@ def write_token(cluster, life_s):
     now = int(time.time())
     claims = {"iss": "felix-auth", "aud": "felix-broker", "tid": "t1", "sub": "shell", "iat": now - 2 * LEEWAY_S}
     claims |= {"exp": now - LEEWAY_S + life_s, "perms": ["stream.publish:*", "stream.subscribe:*"]}
-    (cluster.work / "token").write_text(jwt.encode(claims, cluster.signing_key.read_text(), "EdDSA") + "\n")
+    (cluster.work / "token").write_text(cluster.sign(claims) + "\n")
 
 
 def test_token_file(cluster):
