@@ -60,6 +60,7 @@ def test_rules(cluster):
 
 
 @pytest.mark.needs("prometheus")
+@pytest.mark.takes(30)
 def test_alert_for_two_lost_followers(cluster, prometheus):
     leader = wait_for(prometheus, "felix_replicated_shards_open > 0")["instance"]
     alert = f'alertname="FelixShardsWithoutQuorum", instance="{leader}"'

@@ -20,6 +20,8 @@ from installed import EVENTS, LOGS, Publisher, connect, install_host, make_pki
 CACHE, GROUP = ("t1", "default", "primary"), (*EVENTS, 0, "readers")
 NAMES = (("stream", "events", 1), ("stream", "logs", 3), ("cache", "primary", 3))
 DIRECTORY = "/var/lib/felix-backup"
+# With the default delays, the dead letter that is to be restored would take 71 s to make.
+RETRY_DELAY = "0s"
 PAGE = code_blocks("docs/backup.md")
 UNUSED = set(PAGE)
 
@@ -55,6 +57,9 @@ class Site:
             for kind, name, shards in NAMES:
                 options = f"--shards {shards} --replicas 3 --yes --wait"
                 self.run(f"felix-uring cluster create {kind}/t1/default/{name} {options}")
+            self.run(
+                f"felix-uring cluster set stream/t1/default/events --group-retry-delays {RETRY_DELAY} --yes --wait"
+            )
             self.run("felix-uring cluster move stream/t1/default/events/0 --leader broker-3 --yes --wait")
 
     def install_catalog(self, generation, leader):
@@ -66,6 +71,8 @@ class Site:
             for kind, name, shards in NAMES:
                 names = f'tenant = "t1"\nnamespace = "default"\nname = "{name}"\n'
                 text += f'[[{kind}]]\n{names}shards = {shards}\nreplicas = 3\nconsistency = "quorum"\n'
+                if name == "events":
+                    text += f'group_retry_delays = ["{RETRY_DELAY}"]\n'
                 for shard in range(shards):
                     text += f'[[assignment]]\nkind = "{kind}"\n{names}shard = {shard}\nleader = "{leader}"\n'
         for it in self.numbers:
@@ -205,6 +212,7 @@ def free_space(site, copy, free):
 @pytest.mark.isolated
 @pytest.mark.needs("openssl", "rclone")
 @pytest.mark.parametrize("catalog", [pytest.param("etcd", marks=pytest.mark.needs("etcd")), "file"])
+@pytest.mark.takes(45)
 def test_failover_loss_and_restore(catalog):
     make_pki()
     shell("""felix-uring certs --dir pki --node broker-4 --name felix.example --name 10.0.0.4

@@ -138,6 +138,7 @@ def start(cluster, nodes, fails_over=False):
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.takes(20)
 def test_python(cluster, nodes):
     """It fails too if the package has a method that is not called."""
     start(cluster, nodes)
@@ -151,6 +152,7 @@ def test_python(cluster, nodes):
 @pytest.mark.parametrize(
     "suffix", [pytest.param("", id="release"), pytest.param("-preview", id="preview", marks=pytest.mark.long)]
 )
+@pytest.mark.takes(50)
 def test_rust(cluster, published, suffix, nodes):
     build = f"cargo build --locked --ignore-rust-version --manifest-path tests/acceptance/rust{suffix}/Cargo.toml"
     program = published(f"debug/every-method{suffix}", build + " --target-dir {}")

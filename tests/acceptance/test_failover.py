@@ -18,6 +18,7 @@ def leader_by_felixctl(felixctl, gone):
 
 
 @pytest.mark.long
+@pytest.mark.takes(40)
 def test_clients_follow_failovers(cluster, felixctl):
     cluster.up(3, "etcd", fails_over=True)
     # A leader that returned could be taken for the result of the next failover.

@@ -25,12 +25,12 @@ class Felixctl:
             "FELIX_CLI_CONFIG": str(cluster.work / "felixctl.toml"),
         }
 
-    def start(self, arguments):
-        return self.cluster.start(f'exec "{self.program}" {arguments}', env=self.env, stderr=subprocess.STDOUT)
+    def start(self, arguments, stderr=None):
+        return self.cluster.start(f'exec "{self.program}" {arguments}', env=self.env, stderr=stderr)
 
     def run(self, arguments):
         """Returns the exit status, and both outputs together."""
-        process = self.start(arguments)
+        process = self.start(arguments, stderr=subprocess.STDOUT)
         printed = process.communicate(timeout=PATIENCE_S)[0]
         return process.returncode, printed.decode(errors="replace")
 
@@ -100,13 +100,13 @@ def test_group(ctl):
     places = []
 
     def has_claimed_five():
-        printed = ctl.expect("", f"group poll {group} --max {5 - len(places)} --wait-ms 5000")
+        _, printed = ctl.run(f"group poll {group} --max {5 - len(places)} --wait-ms 5000")
         places.extend(dict.fromkeys(re.findall(r"(0:\d+):\d+", printed)))
         return len(places) == 5
 
     # The last publish has no answer, so the first poll may come before it.
     until(has_claimed_five, "five claims")
-    first, second, retried, dead, _ = places
+    first, second, retried, dead, _ = sorted(places, key=lambda place: int(place.split(":")[1]))
     ctl.expect("", f"group ack {group} {first}:1 {second}:1")
     ctl.expect("", f"group nack {group} {retried}:1")
     ctl.expect_refusal("claim", f"group nack {group} {retried}:1")

@@ -173,6 +173,7 @@ def test_interrupt(cluster):
             assert next_line(reader) == "interrupted"
 
 
+@pytest.mark.takes(20)
 def test_addresses(cluster):
     """A subscriber and a worker read all shards, and a watcher its keys, before and after a broker has moved."""
     watch = """
@@ -202,6 +203,7 @@ def test_addresses(cluster):
         check_delivery(100)
 
 
+@pytest.mark.takes(15)
 def test_failover(cluster):
     """A broker dies while it leads shards that have delivered nothing, and no record is skipped."""
     cluster.up(3, "etcd", shards=SHARDS, fails_over=True)
@@ -221,6 +223,7 @@ def test_failover(cluster):
             missing.discard(next_line(worker))
 
 
+@pytest.mark.takes(15)
 def test_keys(cluster):
     """Keyed publishes go on when the client's entry broker dies, and each key's records keep their order."""
     cluster.up(3, "etcd", shards=SHARDS, fails_over=True)
@@ -252,6 +255,7 @@ def test_caches(cluster):
         assert read_lines(writer, 2) == ["(b'paid', 1)", "(b'paid', 2)"]
 
 
+@pytest.mark.takes(10)
 def test_redirects(cluster):
     """The loops outlast the errors to which the client gives no class, among them its limit of three redirects."""
     chain_redirects(cluster, "jobs")

@@ -242,6 +242,7 @@ def test_caches(cluster, gateway):
 
 
 @shared
+@pytest.mark.takes(20)
 def test_tokens(cluster):
     gateway = Gateway(cluster, "--log=trace")
     owner = gateway.caller()
@@ -327,6 +328,7 @@ def test_lost_seed(cluster):
 
 
 @pytest.mark.parametrize("names", ["existing", "generated"])
+@pytest.mark.takes(25)
 def test_description(cluster, sizes, names):
     """Schemathesis checks the gateway against its OpenAPI description. Only existing names get past the 404."""
     cluster.serve(3)

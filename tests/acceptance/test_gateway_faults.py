@@ -11,6 +11,7 @@ import time
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from gateways import BROKEN, CACHES, STREAMS, Gateway
 from harness import until
 
@@ -160,6 +161,7 @@ def judge(run, log):
     yield from (f"a publish got {error}" for error in Counter(run.errors))
 
 
+@pytest.mark.takes(40)
 def test_queue_events_and_lock(cluster, sizes):
     cluster.serve(3, fails_over=True)
     cluster.manage("create", "stream/t1/default/jobs", *SETTINGS.split())

@@ -74,6 +74,7 @@ def statuses_of(callers):
 
 
 @shared
+@pytest.mark.takes(50)
 def test_buffers(cluster):
     """Bodies that stop short of their end, and answers that are not read."""
     cluster.create("stream", "large")
@@ -200,6 +201,7 @@ def test_broker_connections(cluster):
         assert added == 1 + len(answers) - len(refusals)
 
 
+@pytest.mark.takes(80)
 def test_stalled_callers(cluster):
     """Callers stop before their headers, in their body, and in their answer. This only waits, so it shares nothing."""
     start(cluster)
@@ -216,6 +218,7 @@ def test_stalled_callers(cluster):
 
 
 @shared
+@pytest.mark.takes(20)
 def test_slow_readers(cluster):
     """Each is 250 MB behind."""
     cluster.manage("create", "stream/t1/default/backlog", "--shards=64", "--replicas=1")
@@ -230,6 +233,7 @@ def test_slow_readers(cluster):
 
 
 @shared
+@pytest.mark.takes(20)
 def test_many_callers(cluster):
     """All at once, on connections that stay open, and then all waiting in polls."""
     with capped(cluster, f"{CALLERS} callers") as gateway:

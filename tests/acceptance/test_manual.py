@@ -131,6 +131,7 @@ def stop_broker(host):
     assert os.waitpid(pid, 0)[1] == 0
 
 
+@pytest.mark.takes(20)
 def test_setup(programs):
     """From three empty hosts to a failover. The reader works on the first host, so that one shell runs every block."""
     make_checkout(programs)
@@ -165,6 +166,7 @@ def measure(terminal):
     terminal.run("test -s run.svg")
 
 
+@pytest.mark.takes(15)
 def test_from_a_file_to_etcd(programs):
     """A cluster on a catalog file, whose operator runs `cluster init` by mistake and follows the broker's advice."""
     make_checkout(programs)
@@ -239,6 +241,7 @@ def run_by_hand(commands, host):
     interrupt(broker)
 
 
+@pytest.mark.takes(20)
 def test_readme(programs):
     """From the top, in one shell."""
     make_checkout(programs)

@@ -10,6 +10,7 @@ import time
 from collections import Counter
 
 import felix
+import pytest
 from harness import PATIENCE_S, SCOPE, until
 
 JOBS, COPY, GROUP = "stream/t1/default/jobs", "stream/t1/default/copy", "billing"
@@ -197,6 +198,7 @@ def judge_copy(queue, operator):
     return [f"the copy lacks {len(missing)} jobs, such as {min(missing)}"] if missing else []
 
 
+@pytest.mark.takes(40)
 def test_every_repair(cluster, sizes):
     jobs_a_round = sizes.get("jobs", 10_000) // ROUNDS
     cluster.serve(3, retention_grace_s=5)

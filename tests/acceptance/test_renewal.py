@@ -66,6 +66,7 @@ def check(cluster, broker):
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.takes(15)
 def test_tokens_expire(cluster, nodes):
     """Each broker has a client of its own. They run at once, because they mostly wait."""
     cluster.up(nodes)

@@ -96,6 +96,7 @@ def test_every_section_is_run():
     ], titles
 
 
+@pytest.mark.takes(15)
 def test_adding_a_broker():
     set_up_cluster()
     add_host(4, None)
@@ -109,6 +110,7 @@ def test_adding_a_broker():
     assert publisher.verify() < LONGEST_PAUSE_S, publisher.last_error
 
 
+@pytest.mark.takes(40)
 def test_changing_the_ca():
     set_up_cluster()
     shutil.copy("pki/ca.pem", "old-ca.pem")
@@ -122,6 +124,7 @@ def test_changing_the_ca():
     run_step("felix-uring cluster status --check --wait")
 
 
+@pytest.mark.takes(40)
 def test_closing_an_open_cluster():
     install_open_hosts()
     start_cluster()
@@ -164,6 +167,7 @@ def consume():
             assert events.next_event(timeout=PATIENCE_S).offset == 0
 
 
+@pytest.mark.takes(100)
 def test_emptying_a_full_cluster():
     see, lag, lower_retention, remove_stream, check = steps("Emptying a full cluster")
     set_up_cluster(DISK)
@@ -184,6 +188,7 @@ def test_emptying_a_full_cluster():
     publisher.verify()
 
 
+@pytest.mark.takes(15)
 def test_bringing_back_dead_letters():
     find, read, redrive, discard = steps("Bringing back dead letters")
     set_up_cluster()
@@ -210,6 +215,7 @@ def test_bringing_back_dead_letters():
     assert re.search(r"(?m)^billing .* 0 +0$", run_step(find))
 
 
+@pytest.mark.takes(15)
 def test_recovering_from_a_bad_deploy():
     look, skip, correct, replay = steps("Recovering from a bad deploy")
     set_up_cluster()

@@ -247,6 +247,7 @@ def judge_levels(samples):
 
 
 @pytest.mark.long
+@pytest.mark.takes(25)
 def test_service_beside_rolling_restarts(cluster, sizes):
     duration = sizes.get("duration", 20)
     limits = {"max_connections": MAX_CONNECTIONS, "max_subscriptions": sizes.get("max_subscriptions", 200)}

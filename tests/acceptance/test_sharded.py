@@ -75,6 +75,7 @@ def consume(client, run, width):
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.takes(10)
 def test_subscription_and_group(cluster, nodes):
     cluster.up(nodes, shards=6)
     for broker in cluster.brokers:

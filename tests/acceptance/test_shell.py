@@ -30,6 +30,7 @@ def records(cluster, arguments):
 
 
 @pytest.mark.needs("jq")
+@pytest.mark.takes(80)
 def test_examples(cluster):
     start(cluster)
     examples = re.findall(r"^\$ (.*)\n((?:[^$`].*\n)*)", (ROOT / "docs/shell.md").read_text(), re.MULTILINE)
@@ -117,6 +118,7 @@ def test_published_client(cluster):
     assert all(shards[f"{key},shell"] == shards[f"{key},python"] for key in keys) and len(set(shards.values())) > 3
 
 
+@pytest.mark.takes(20)
 def test_killed_leader(cluster, sizes):
     start(cluster, fails_over=True)
     lines = b"".join(b"%099d\n" % number for number in range(sizes.get("lines", 1_000_000)))

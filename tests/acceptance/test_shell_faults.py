@@ -89,6 +89,7 @@ def test_stalled_reader(cluster):
     assert cluster.run(f"felix-uring consume {EVENTS} --group g") == b"101\n"
 
 
+@pytest.mark.takes(15)
 def test_killed_into_a_file(cluster):
     count = 200_000
     consume = f"felix-uring consume {EVENTS} --group g"
@@ -184,6 +185,7 @@ def test_dead_worker(cluster):
         assert worker.stdout.read() == b"" and worker.wait(PATIENCE_S) == -ending
 
 
+@pytest.mark.takes(10)
 def test_bad_run(cluster):
     """The records behind a run of bad ones get their turn before the bad ones are retried."""
     bad = 20
@@ -383,6 +385,7 @@ def write_token(cluster, life_s):
     (cluster.work / "token").write_text(cluster.sign(claims) + "\n")
 
 
+@pytest.mark.takes(10)
 def test_token_file(cluster):
     fill(cluster, 0)
     life_s = 8
@@ -408,6 +411,7 @@ def test_token_file(cluster):
     cluster.run(f"felix-uring consume {EVENTS} --token-file absent", status=2, says="absent")
 
 
+@pytest.mark.takes(40)
 def test_forgotten_publisher(cluster):
     def for_each_shard(payload):
         return b"".join(b'{"shard":%d,"payload":"%s"}\n' % (shard, payload) for shard in range(SHARDS))

@@ -50,6 +50,7 @@ def test_several_members(cluster):
         assert offsets == sorted(set(offsets)), offsets
 
 
+@pytest.mark.takes(10)
 def test_open_breaker(cluster):
     """The circuit breaker tries no record behind a failed one."""
     stream = create(cluster, "breaker", f"--shards 4 {ORDERED} --group-max-attempts 1000", 40)

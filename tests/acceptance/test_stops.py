@@ -92,6 +92,7 @@ def read_back(cluster):
 
 
 @pytest.mark.long
+@pytest.mark.takes(20)
 def test_no_outcome_is_unknown(cluster, sizes):
     plan = Plan(stops=sizes.get("stops", 3), burst=sizes.get("burst", 30), pause=sizes.get("pause", 1))
     outcomes = Outcomes()

@@ -9,6 +9,7 @@ import json
 import signal
 import time
 
+import pytest
 from harness import table, until
 from numbered_records import Traffic
 
@@ -81,6 +82,7 @@ class Faults:
         return self.restart_leader, self.kill_leader, self.restart_follower, self.move_shard, self.restart_leader
 
 
+@pytest.mark.takes(15)
 def test_restarts_and_a_move(cluster, sizes):
     cluster.serve(3, "file", tables=TABLES)
     traffic = Traffic(cluster)

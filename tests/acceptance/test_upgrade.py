@@ -205,6 +205,7 @@ def roll(cluster, catalog, clients, programs):
 
 
 @pytest.mark.parametrize("catalog", ["etcd", "file"])
+@pytest.mark.takes(100)
 def test_there_and_back(cluster, catalog, released, programs):
     cluster.program = released / "felix-uring"
     if catalog == "etcd":

@@ -99,6 +99,7 @@ def install(programs, *places):
 
 @pytest.mark.isolated
 @pytest.mark.needs("etcd", "openssl")
+@pytest.mark.takes(25)
 def test_upgrade_of_the_released_setup(released, programs):
     install(released, ".")
     install_released_hosts()

@@ -6,6 +6,7 @@ import re
 import sys
 import time
 
+import pytest
 from harness import PATIENCE_S, ROOT, next_line, publish_keyed, until
 
 JOBS, GROUP = "stream/t1/default/jobs", "billing"
@@ -62,6 +63,7 @@ def start_again(cluster, broker):
     cluster.wait_until_healthy()
 
 
+@pytest.mark.takes(30)
 def test_example(cluster):
     """The worker does the jobs of every shard, before and after the death of the broker that it dialled first."""
     start_queue(cluster)
@@ -157,6 +159,7 @@ def segment_bytes(cluster):
     return [sum(map(size, log.glob("seg-*.fxl"))) for log in logs]
 
 
+@pytest.mark.takes(100)
 def test_load_with_a_kill_and_a_rolling_restart(cluster, sizes):
     start_queue(cluster)
     limits = f"--retention-age 0s --retention-bytes {RETENTION_BYTES} --max-backlog-bytes {BACKLOG_BYTES}"

@@ -3,6 +3,7 @@
 import signal
 import time
 
+import pytest
 from harness import PATIENCE_S, publish_keyed, until
 
 JOBS = "stream/t1/default/jobs"
@@ -64,6 +65,7 @@ class Crew:
         return len(done) - jobs
 
 
+@pytest.mark.takes(10)
 def test_every_job_runs_once(cluster, sizes):
     start_queue(cluster, sizes)
     assert Crew(cluster, "healthy", sizes).finish() == 0
@@ -95,6 +97,7 @@ def test_hand_overs(cluster, sizes):
     cluster.run(f"felix-uring group delete {JOBS} long --yes")
 
 
+@pytest.mark.takes(15)
 def test_killed_workers_and_leader(cluster, sizes):
     start_queue(cluster, sizes, fails_over=True)
     crew = Crew(cluster, "killed", sizes)
