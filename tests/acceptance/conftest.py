@@ -14,9 +14,10 @@ from pathlib import Path
 
 import pytest
 
-pytest.register_assert_rewrite("gateways", "harness", "numbered_records")
+pytest.register_assert_rewrite("brokers", "clusters", "gateways", "harness", "numbered_records")
 
-from harness import PATIENCE_S, ROOT, Cluster, require, require_programs
+from clusters import Cluster
+from harness import PATIENCE_S, ROOT, require, require_programs
 from hosts import run_isolated
 
 TIMEOUT_S = 3 * PATIENCE_S

@@ -19,7 +19,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
-from harness import PATH, PATIENCE_S, ROOT, Cluster, require, require_programs
+from clusters import Cluster
+from harness import PATH, PATIENCE_S, ROOT, require, require_programs
 
 # The command that runs its arguments on a host.
 Host = Sequence[str]
@@ -48,9 +49,12 @@ def run_isolated(cluster: Cluster, test: Callable[..., None], arguments: dict[st
     (cluster.work / "test.pickle").write_bytes(pickle.dumps((test, arguments)))
     env = {"PATH": f"{cluster.work}/bin:{PATH}", "TMPDIR": str(cluster.work)}
     process = cluster.start_server("isolated", [*isolate, sys.executable, __file__], env=env)
-    if process.wait() != 0:
-        lines = (cluster.work / "isolated.log").read_text(errors="replace").splitlines()
-        pytest.fail("\n".join(line[:2000] for line in lines[-80:]), pytrace=False)
+    status = process.wait()
+    lines = (cluster.work / "isolated.log").read_text(errors="replace").splitlines()
+    tail = "\n".join(line[:2000] for line in lines[-80:])
+    if status != 0:
+        pytest.fail(tail, pytrace=False)
+    print(tail)
 
 
 def run_as_first_process() -> None:

@@ -8,7 +8,8 @@ import subprocess
 import uuid
 
 import pytest
-from harness import EACH_BROKER, PATIENCE_S, is_readable, until
+from clusters import EACH_BROKER
+from harness import PATIENCE_S, is_readable, until
 
 pytestmark = pytest.mark.long
 

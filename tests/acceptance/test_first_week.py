@@ -13,8 +13,8 @@ import time
 import uuid
 
 import pytest
+from brokers import CLIENT_PORT
 from harness import (
-    CLIENT_PORT,
     PATIENCE_S,
     ROOT,
     is_readable,

@@ -9,7 +9,8 @@ import time
 from pathlib import Path
 
 import pytest
-from harness import PATIENCE_S, Cluster
+from clusters import Cluster
+from harness import PATIENCE_S
 from hosts import make_host, make_switch
 
 STREAM = "stream/t1/default/load"
