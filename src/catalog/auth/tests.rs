@@ -1,4 +1,4 @@
-//! Tokens of issuers, and the schedule of fetches. `tests/acceptance/identity.py` has a real issuer.
+//! Tokens of issuers, and the schedule of fetches. `tests/acceptance/test_identity.py` has a real issuer.
 
 use std::sync::Arc;
 use std::time::Duration;

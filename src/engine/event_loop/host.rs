@@ -38,9 +38,9 @@ pub trait Host {
     type Network: Network;
     type Storage: Storage;
     type Mesh: Mesh;
-    /// Whether housekeeping publishes the status snapshot and copies totals into the metrics.
-    const PUBLISHES_STATUS: bool;
 
+    /// Whether housekeeping publishes the status snapshot and copies totals into the metrics.
+    fn publishes_status(&self) -> bool;
     /// Monotonic time. Only differences are used.
     fn now(&self) -> Instant;
     /// How long the host has been suspended in all, which [`Self::now`] does not count.

@@ -46,7 +46,7 @@ impl<H: Host> EventLoop<H> {
         is_busy |= self.run_queues();
         is_busy |= self.commit_and_send();
 
-        if let Some(slice) = slice.filter(|_| H::PUBLISHES_STATUS) {
+        if let Some(slice) = slice.filter(|_| self.cx.host.publishes_status()) {
             self.report_slice(&slice);
         }
         let took = (self.cx.host.now() - self.cx.now).as_micros() as u64;

@@ -279,7 +279,10 @@ impl Host for System {
     type Network = Quic;
     type Storage = Disk;
     type Mesh = Lanes;
-    const PUBLISHES_STATUS: bool = true;
+
+    fn publishes_status(&self) -> bool {
+        true
+    }
 
     fn now(&self) -> Instant {
         Instant::now()

@@ -183,7 +183,10 @@ impl Host for SimHost {
     type Network = Self;
     type Storage = SimStorage;
     type Mesh = Self;
-    const PUBLISHES_STATUS: bool = false;
+
+    fn publishes_status(&self) -> bool {
+        false
+    }
 
     fn now(&self) -> Instant {
         let io = self.io.borrow();

@@ -103,6 +103,7 @@ impl Broker {
                 epoch,
                 serial: Rc::clone(&serial),
                 choices: Choices::new(node as u64, index.into()),
+                publishes_status: scene.publishes_status,
             };
             let device = Rc::default();
             let disk = ProfileDisk::new(index, scene, Rc::clone(&device), Rc::clone(clock));

@@ -123,14 +123,17 @@ pub(super) struct ProfileHost {
     /// The accepted peer connections of all cores of the broker.
     pub serial: Rc<Cell<u64>>,
     pub choices: Choices,
+    pub publishes_status: bool,
 }
 
 impl Host for ProfileHost {
     type Network = Self;
     type Storage = ProfileDisk;
     type Mesh = Self;
-    /// Reports are no part of what a record costs, but tests count their work.
-    const PUBLISHES_STATUS: bool = cfg!(test);
+
+    fn publishes_status(&self) -> bool {
+        self.publishes_status
+    }
 
     fn now(&self) -> Instant {
         self.epoch + Duration::from_micros(self.clock.get())

@@ -1,4 +1,4 @@
-//! `felix-uring backup` against real brokers. `tests/acceptance/backup.py` covers failovers and the loss of a site.
+//! `felix-uring backup` against real brokers. `tests/acceptance/test_backup.py` covers failovers and the loss of a site.
 
 mod access;
 mod complete;
