@@ -220,37 +220,6 @@ async fn a_full_backlog_refuses_publishes_until_the_workers_have_made_room() {
     });
 }
 
-/// The publish is the first request that makes the new leader read the group's position.
-#[test_host::needs(etcd)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_publish_that_waits_for_a_new_leader_is_judged_by_the_backlog() {
-    let brokers = start_queue("--keep-for workers --max-backlog-bytes 20000");
-    let (_client, mut publisher) = client(&brokers, 0).await;
-    publish_records(&mut publisher, 0..1).await;
-    fill(&mut publisher).await;
-    let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
-    member.poll(1, 0).await;
-    member.ack(0).await.unwrap();
-    let operator = Operator::of(&brokers);
-    operator.change(&format!(
-        "set {QUEUE_PATH} --max-backlog-bytes 10000 --force"
-    ));
-    eventually("the limit is lower", || {
-        brokers.metric(0, "felix_queue_backlog_percent") > 150.0
-    });
-
-    let moves = std::thread::spawn(move || {
-        for leader in [1, 2, 0] {
-            operator.change(&format!("move {QUEUE_PATH}/0 --leader {}", node(leader)));
-        }
-    });
-    while !moves.is_finished() {
-        let outcome = publisher.publish(QUEUE, "one too many").await;
-        assert!(matches!(outcome, PublishOutcome::Failed(_)), "{outcome:?}");
-    }
-    moves.join().unwrap();
-}
-
 #[test_host::needs(etcd)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removing_a_long_retry_delay_lets_an_ordered_group_go_on_also_under_a_new_leader() {

@@ -17,7 +17,7 @@ macro_rules! scenarios {
     (@script $name:ident) => { $name };
     (@script $name:ident $script:expr) => { $script };
     ($($name:ident: $setup:expr $(=> $script:expr)?,)*) => {
-        pub(super) const ALL: &[super::Scenario] = &[$(super::Scenario {
+        pub(in crate::scenarios) const ALL: &[crate::scenarios::Scenario] = &[$(crate::scenarios::Scenario {
             name: stringify!($name),
             world: |seed, is_shown| $setup.world(seed, is_shown),
             script: scenarios!(@script $name $($script)?),
@@ -65,6 +65,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static Scenario> {
         .chain(overload::ALL)
         .chain(promises::ALL)
         .chain(queues::ALL)
+        .chain(queues::refusals::ALL)
         .chain(recovery::ALL)
         .chain(redirects::ALL)
         .chain(reuse::ALL)

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::*;
-use crate::support::client::{blob, call, json_request};
+use crate::support::client::call;
 
 const BACKLOG_PERCENT: &str = "felix_queue_backlog_percent";
 
@@ -132,54 +132,4 @@ async fn a_group_goes_back_only_half_its_retention_while_the_last_leader_is_away
         try_command(&brokers, leader, &line, "").code() == 0
     });
     assert_eq!(member.poll(10, 0).await.len(), 4);
-}
-
-#[test_host::needs(etcd)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refusal_asks_for_no_workers_if_the_oldest_job_waits_for_its_retry() {
-    let settings = "--keep-for workers --max-backlog-bytes 2000 --group-retry-delays 12h";
-    let brokers = start_queue(settings);
-    let (_client, mut publisher) = client(&brokers, 0).await;
-    publish_records(&mut publisher, 0..1).await;
-    let mut member = GroupClient::connect(&brokers, 0, QUEUE).await;
-    member.poll(1, 0).await;
-    member.nack(0, 1).await.unwrap();
-    let refusal = async {
-        while !fill(&mut publisher)
-            .await
-            .1
-            .contains("waits to retry offset 0")
-        {}
-    };
-    tokio::time::timeout(PATIENCE, refusal).await.unwrap();
-}
-
-#[test_host::needs(etcd)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_queue_answers_a_resent_batch_with_its_offset_and_takes_no_new_one() {
-    let brokers = start_queue("--keep-for workers --max-backlog-bytes 1000");
-    let (_client, mut stream) = client(&brokers, 0).await;
-    let init = call(&mut stream, QUEUE, json!({"type": "producer_init"})).await;
-    let batch = |sequence: u64| {
-        json!({
-            "type": "publish_idempotent",
-            "request_id": sequence,
-            "producer_id": init["producer_id"],
-            "sequence": sequence,
-            "payloads": [blob(&"x".repeat(2000))],
-        })
-    };
-    for _ in 0..2 {
-        let answer = call(&mut stream, QUEUE, batch(0)).await;
-        assert_eq!(answer["offset"], 0, "{answer}");
-    }
-
-    // A producer sends its unanswered batches again in one write.
-    let both = [0, 1].map(|sequence| json_request(QUEUE, batch(sequence)));
-    stream.send(both.concat()).await;
-    let resent = stream.answers.json().await;
-    assert_eq!(resent["offset"], 0, "{resent}");
-    let new = stream.answers.json().await;
-    assert_eq!(new["code"], "overloaded", "{new}");
-    assert_eq!(brokers.metric(0, "felix_queue_refused_batches_total"), 1.0);
 }

@@ -4,12 +4,13 @@
 //! backlog limit refuses what it must and nothing else (I116), and claims survive planned changes of leader (I117).
 //!
 //! `publishers`, `workers` and `operator` are the clients, `brokers` is what happens to the cluster, and `ledger` knows
-//! which jobs are owed.
+//! which jobs are owed. `refusals` has short scripts for single rules.
 
 mod brokers;
 mod ledger;
 mod operator;
 mod publishers;
+pub(super) mod refusals;
 mod workers;
 
 use std::time::Duration;
