@@ -55,7 +55,8 @@ def cargo(*arguments: str) -> str:
 
 def build_tests(packages: set[str]) -> dict[str, str]:
     """Builds the unit tests of the packages together. Returns the program of each."""
-    arguments = ["--lib", "--test=suite", "--no-run", "--no-default-features", "--message-format=json-render-diagnostics"]
+    arguments = ["--lib", "--test=suite", "--no-run", "--no-default-features"]
+    arguments.append("--message-format=json-render-diagnostics")
     for package in sorted(packages):
         arguments += [f"--package={package}", f"--config=profile.dev.package.{package}.opt-level=0"]
     messages = [json.loads(line) for line in cargo("test", *arguments).splitlines() if line.startswith("{")]
