@@ -39,7 +39,7 @@ export FELIX_CA_FILE=first/ca.pem FELIX_CONFIG=first/peer.toml
 STAND_INS = {
     "cargo": """
         case "$*" in
-            "build --release" | broker | "test --workspace") ;; # steps of their own in CI
+            "build --release" | broker | "nextest run --workspace") ;; # steps of their own in CI
             "run --release -p felix-bench") exec felix-bench ;;
             "run --release -p felix-bench -- "*) shift 5; exec felix-bench "$@" ;;
             *) echo "the stand-in does not know: cargo $*" >&2; exit 1 ;;
