@@ -25,7 +25,7 @@ jobs:
           - { name: long runs, steps: long }
           - { name: oldest Rust, steps: oldest }
           - { name: release packages, steps: packages lto }
-          - { name: 64-bit ARM, steps: packages lint test load, runner: ubuntu-24.04-arm }
+          - { name: 64-bit ARM, steps: packages lint test runs load, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner || 'ubuntu-24.04' }}
     timeout-minutes: 90
     container:
