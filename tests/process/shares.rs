@@ -423,14 +423,18 @@ async fn a_tenant_leaves_places_on_a_link_to_another() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tenant_leaves_room_in_the_append_queue_to_another() {
     // Each record waits a second in the append queue. Two records fit the queue, but exceed one tenant's share of it.
-    let brokers = start(&[
+    let flags = [
         "--max-queued-bytes=1MiB",
         "--commit-max-bytes=512KiB",
         "--commits-in-flight=1",
         "--commit-max-delay-us=1000000",
-    ]);
+        // A repeated forward could find the queue empty each time, and so hide the refusal.
+        "--forward-attempts=1",
+    ];
     let payload = text_of(400_000);
     for node in [0, 1] {
+        // New brokers, because slow commits shrink the window of writes, which then wait and are not refused.
+        let brokers = start(&flags);
         let (client, other) = (
             Client::connect(&brokers, node).await,
             Client::connect(&brokers, node).await,
