@@ -1,10 +1,22 @@
 //! Forwarded publishes keep their order when they have to wait for the link to reconnect.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
+use std::time::Duration;
 
 use crate::support::brokers::{Brokers, SECOND};
 use crate::support::client::Client;
-use crate::support::owner::ScriptedOwner;
+use crate::support::owner::{Request, ScriptedOwner};
+
+/// Up to `most` forwards, as many as the ingress sends without an answer. On a slow host its window may not hold all.
+async fn next_requests(owner: &mut ScriptedOwner, most: usize) -> Vec<Request> {
+    let mut requests = vec![owner.next().await];
+    while requests.len() < most
+        && let Ok(request) = tokio::time::timeout(Duration::from_secs(1), owner.next()).await
+    {
+        requests.push(request);
+    }
+    requests
+}
 
 /// QUIC streams are not ordered among each other, so the publishes of one client QUIC stream must be forwarded on one
 /// QUIC stream of the link (a *peer stream*), even if they all waited for a reconnect.
@@ -47,32 +59,26 @@ async fn a_client_stream_keeps_to_one_stream_over_a_reconnect() {
                 stream.start_publish(SECOND, &[record]).await;
             }
         }
-        let mut travelled: HashMap<String, HashSet<quinn::StreamId>> = HashMap::new();
         let mut came: HashMap<String, Vec<String>> = HashMap::new();
-        // Answer only when all have arrived: a client stream with no forward in flight may switch to another peer
-        // stream.
-        let mut unanswered = Vec::new();
-        for _ in 0..STREAMS * WAITING {
-            let request = owner.next().await;
-            let record = request.publish.payloads.iter().next().expect("a record");
-            let record = String::from_utf8(record.to_vec()).expect("text");
-            let (whose, nth) = record.split_once(' ').expect("two words");
-            travelled
-                .entry(whose.to_string())
-                .or_default()
-                .insert(request.stream);
-            came.entry(whose.to_string())
-                .or_default()
-                .push(nth.trim_end().to_string());
-            unanswered.push(request);
+        let mut missing = STREAMS * WAITING;
+        while missing > 0 {
+            // A client stream with no forward in flight may switch to another peer stream, so answers are held back.
+            let unanswered = next_requests(&mut owner, missing).await;
+            missing -= unanswered.len();
+            let mut travelled = HashMap::new();
+            for request in &unanswered {
+                let record = request.publish.payloads.iter().next().expect("a record");
+                let record = str::from_utf8(record).expect("text");
+                let (whose, nth) = record.trim_end().split_once(' ').expect("two words");
+                let first = travelled.entry(whose.to_owned()).or_insert(request.stream);
+                assert_eq!(*first, request.stream, "round {round}: stream {whose}");
+                came.entry(whose.into()).or_default().push(nth.into());
+            }
+            for (at, request) in unanswered.iter().enumerate() {
+                request.stored_at(at as u64).await;
+            }
         }
-        for (at, request) in unanswered.iter().enumerate() {
-            request.stored_at(at as u64).await;
-        }
-        for (whose, on) in &travelled {
-            assert_eq!(on.len(), 1, "round {round}: stream {whose} used {on:?}");
-            assert!(came[whose].is_sorted(), "round {round}: {whose}: {came:?}");
-        }
+        assert!(came.values().all(|nths| nths.is_sorted()), "{came:?}");
         for stream in &mut streams {
             for _ in 0..WAITING {
                 stream.answers.ack().await;

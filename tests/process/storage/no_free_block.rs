@@ -331,7 +331,7 @@ fn a_trim_frees_space_after_a_sparse_copy() {
     frees_space_after(copy, small_disk(120 << 20));
 }
 
-#[test_host::needs(etcd, xfs)]
+#[test_host::needs(etcd, mounts, xfs)]
 #[test]
 fn a_trim_frees_space_beside_a_copy_that_shares_blocks() {
     // The copy keeps the prewritten segments, so the disk needs as much room again.
